@@ -155,17 +155,20 @@ async fn roll_out_relays_and_consumers(broker: &str) {
     let mut handler = WebhookEndpoint::own().await;
     handler.provision().await;
     let relay = RelayConfig::new(&db.url()).with("route.0.name", "orders").with("route.0.url", &publisher_url);
-    let consumer = handler
-        .configure(RelayConfig::new(&consumer_db.url()))
+    let to_handler = handler.configure(RelayConfig::new(&consumer_db.url()));
+    let consumer = to_handler.clone().with_consumer(&subscriber_url);
+    // The release reads `[source]`. The upgrade converts that to `[[consumer]]`.
+    let released_consumer = to_handler
+        .released()
         .with("database.schema", "consumer_billing")
         .with("source.name", "billing")
         .with("source.url", &subscriber_url);
     expect(call(&relay.released(), "migrate up"), 0, &[]);
-    expect(call(&consumer.released(), "migrate up"), 0, &[]);
+    expect(call(&released_consumer, "migrate up"), 0, &[]);
     load::prepare(&db).await;
 
     // An old consumer reads a new relay's messages, and drops those that repeat an old relay's.
-    let old_consumer = consumer.released().start_with(&[]).await;
+    let old_consumer = released_consumer.start_with(&[]).await;
     let of_old_relay = publish_backlog(&db, &relay.released()).await;
     expect(call(&relay, "migrate up"), 0, &[]);
     take_over(&of_old_relay, &relay, &subscription).await;

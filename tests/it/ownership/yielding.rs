@@ -84,8 +84,7 @@ async fn replica_yields_the_events_of_a_nats_source() {
     let route = RouteConfig::new("orders").with_publish_timeout(Duration::from_secs(300));
     let producer = PgRelay::builder(PgConfig::new(db.url())).publish(route, subscription.publisher());
     let [_, url] = subscription.urls();
-    let config = RelayConfig::new(&db.url()).with("database.schema", "consumer_billing");
-    let config = config.with("source.name", "billing").with("source.url", &url);
+    let config = RelayConfig::new(&db.url()).with_consumer(&url);
     let scenario = Box::pin(yields_and_returns(&db, config, "route.0.webhook", "consumer_billing"));
     producer.build().unwrap().run(scenario).await.unwrap();
 }

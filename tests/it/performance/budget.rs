@@ -88,8 +88,7 @@ impl Path {
             Self::History => to_endpoint("route.0").with("history.keep", "7d"),
             Self::Consumer => {
                 let [_, url] = subscription.unwrap().urls();
-                let config = to_endpoint("route.0").with("database.schema", self.schema());
-                config.with("source.name", "billing").with("source.url", &url)
+                to_endpoint("route.0").with_consumer(&url)
             }
             Self::Queue => {
                 let config = to_endpoint("route.0.destination.0").with("route.0.destination.0.name", "partner");

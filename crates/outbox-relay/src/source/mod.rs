@@ -3,7 +3,7 @@
 //! A consumer is a [`Source`] and a relay. The source stores the events from a broker in an outbox, the local queue,
 //! and the relay delivers them from there. The relay first calls `claim_schema` on the source, and then `run`.
 //!
-//! The binary's `[source]` and the crate `outbox-consumer` build on this module. It is not a stable interface, so Rust
+//! The binary's `[[consumer]]` and the crate `outbox-consumer` build on this module. It is not a stable interface, so Rust
 //! applications should use that crate.
 //!
 //! Each subscription has an intake, which receives, stores and acknowledges its messages. The *upkeep* does the

@@ -1,4 +1,4 @@
-//! `outbox-consumer` against hand-written loops, and the binary's `[source]` against both of its halves.
+//! `outbox-consumer` against hand-written loops, and the binary's `[[consumer]]` against both of its halves.
 
 pub(crate) mod child;
 pub(crate) mod groups;
@@ -37,7 +37,7 @@ const CONTESTANTS: [Contestant; 7] = [
     Contestant::new("consumer-10x", "`outbox-consumer` with ten times the backlog").against(&["loop"]),
     Contestant::new(LARGE, "`outbox-consumer` with 2,000 incompressible events of 256 KiB"),
     Contestant::new("webhook", "a webhook route alone"),
-    Contestant::new("source", "`[source]` and a webhook route").against(&["consumer", "webhook"]),
+    Contestant::new("source", "`[[consumer]]` and a webhook route").against(&["consumer", "webhook"]),
     Contestant::new("source-10x", "the same with ten times the backlog").against(&["consumer", "webhook"]),
 ];
 
@@ -46,12 +46,12 @@ The binary receives a backlog from NATS JetStream and posts each event to an HTT
 messages have no metadata in headers. Their ID, type, aggregate and payload are members of a JSON envelope.";
 
 const MAPPING_CONTESTANTS: [Contestant; 2] = [
-    Contestant::new("source", "`[source]` with the native format"),
-    Contestant::new(MAPPED, "`[source]` with a mapping").against(&["source"]),
+    Contestant::new("source", "`[[consumer]]` with the native format"),
+    Contestant::new(MAPPED, "`[[consumer]]` with a mapping").against(&["source"]),
 ];
 
 const MAPPED: &str = "source-mapped";
-const MAPPING: &str = "[source.mapping]
+const MAPPING: &str = "[consumer.source.mapping]
 event_id = { path = ['id'] }
 event_type = { path = ['type'] }
 aggregate_type = { value = 'order' }
@@ -93,7 +93,7 @@ async fn compare(
     let run_one = async |name: &'static str| {
         if name == "webhook" {
             backlog.write(&url).await?;
-            return post_all(&url, "", backlog.events).await;
+            return post_all(&url, "", "route", backlog.events).await;
         }
         let (events, batch_size) = match name {
             "consumer-10x" | "source-10x" => (backlog.events * 10, 1_000),
@@ -117,11 +117,11 @@ async fn compare(
         if name.starts_with("source") {
             let mapping = if name == MAPPED { MAPPING } else { "" };
             let source = format!(
-                "[database]\nschema = 'consumer_bench'\n[source]\nname = 'bench'\nurl = '{}?stream={NAME}&consumer=bench'\n{mapping}",
+                "[[consumer]]\nname = 'bench'\n[[consumer.source]]\nurl = '{}?stream={NAME}&consumer=bench'\n{mapping}",
                 servers.nats()?.url()
             );
             relay_process::call(&url, &source, &["migrate", "up"])?;
-            let figures = post_all(&url, &source, events).await?;
+            let figures = post_all(&url, &source, "consumer.route", events).await?;
             stream.finish(events).await?;
             return Ok(figures);
         }
@@ -173,9 +173,9 @@ async fn drain(arguments: [&str; 3], connection: &mut PgConnection, rows: i64, s
 }
 
 /// Runs the binary with `config` and a webhook route until it has posted `events`.
-async fn post_all(database: &str, config: &str, events: i64) -> Outcome<Figures> {
+async fn post_all(database: &str, config: &str, route: &str, events: i64) -> Outcome<Figures> {
     let handler = Receiver::start()?;
-    let config = format!("{config}[[route]]\n[route.webhook]\nurl = '{}'\nsigning = 'none'\n", handler.url);
+    let config = format!("{config}[[{route}]]\n[{route}.webhook]\nurl = '{}'\nsigning = 'none'\n", handler.url);
     let started = Instant::now();
     let relay = RelayProcess::start_with_config(database, &config)?;
     // The request fails until the relay listens.

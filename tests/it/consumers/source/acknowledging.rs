@@ -88,7 +88,7 @@ async fn denied_ack_subject_is_reported_on_nats() {
 
     let db = Database::shared("ack_nats");
     let url = format!("{}?stream=ORDERS&consumer=billing&ack_wait=6s", server.url().replace("://", "://billing:b@"));
-    let config = source(&db, &subscription).with("source.url", &url);
+    let config = source(&db, &subscription).with("consumer.0.source.0.url", &url);
     let send = async |order| publish(&subscription, &[placed(1, order)]).await;
     let set_allowed = async |is_allowed| block_in_place(|| server.reload(&users(is_allowed))).unwrap();
     denial_is_reported_until_it_ends(&db, config, "$js.ack", send, set_allowed).await;
@@ -156,8 +156,7 @@ async fn denied_delete_is_reported_on_a_mock_of_sqs() {
     }));
 
     let db = Database::shared("ack_sqs");
-    let config = RelayConfig::new(&db.url()).with("database.schema", "consumer_billing");
-    let config = config.with("source.name", "billing").with("source.url", &url);
+    let config = RelayConfig::new(&db.url()).with_consumer(&url);
     call(&config, &["migrate", "up"], 0);
 
     let send = async |order| queue.lock().unwrap().messages.push_back(order);

@@ -43,7 +43,9 @@ fn mapping(always: bool) -> String {
 async fn copies_of_one_events_headers_on_kafka_are_each_kept_once() {
     for always in [false, true] {
         let (subscription, db) = (Subscription::provision("kafka").await, Database::shared("copies"));
-        let config = source(&db, &subscription).with("route.0.stdout", "{}").with("source.mapping", &mapping(always));
+        let config = source(&db, &subscription)
+            .with("route.0.stdout", "{}")
+            .with("consumer.0.source.0.mapping", &mapping(always));
         let relay = config.start_with(&[]).await;
         let original = event(1, "order.placed", "{}");
         // The first copy has left the local queue when the others arrive.
@@ -72,7 +74,8 @@ async fn always_reads_the_original_message_on_nats_rabbitmq_redis_and_sqs() {
     for broker in ["nats", "rabbitmq", "redis", "sqs"] {
         let (subscription, db) = (Subscription::provision(broker).await, Database::shared("always"));
         publish(&subscription, &[event(1, "order.placed", "{}")]).await;
-        let config = source(&db, &subscription).with("route.0.stdout", "{}").with("source.mapping", mapping);
+        let config =
+            source(&db, &subscription).with("route.0.stdout", "{}").with("consumer.0.source.0.mapping", mapping);
         assert_eq!(printed(&config.start_with(&[]).await, 1, "/event_type").await, ["order"], "{broker}");
     }
 }
@@ -105,7 +108,7 @@ async fn rabbitmq_exchange_stands_in_for_an_empty_routing_key() {
     };
     let mapping = r#"{"event_id": {"header": "message-id"}, "aggregate_id": {"value": "1"},
                       "event_type": {"header": "name", "fallback": {"from": "topic"}}}"#;
-    let config = source(&db, &subscription).with("route.0.stdout", "{}").with("source.mapping", mapping);
+    let config = source(&db, &subscription).with("route.0.stdout", "{}").with("consumer.0.source.0.mapping", mapping);
     // Release 0.1.5 has stored message 9.
     db.psql(&format!(
         "INSERT INTO inbox.processed_events VALUES ('source:consumer_billing', '{}')",

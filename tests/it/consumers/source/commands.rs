@@ -57,7 +57,8 @@ async fn rotated_redis_password_is_read_from_the_url_file() {
     let write = |password| std::fs::write(&file, url.replace("://", &format!("://billing:{password}@"))).unwrap();
     write("first-secret");
     run("ACL SETUSER billing on >first-secret ~* +@all").await;
-    let config = source(&db, &subscription).with_file("source.url", file.path()).with("route.0.stdout", "{}");
+    let config =
+        source(&db, &subscription).with_file("consumer.0.source.0.url", file.path()).with("route.0.stdout", "{}");
     let relay = config.start_with(&[]).await;
     let received = "SELECT count(*) FROM inbox.processed_events";
     publish(&subscription, &[placed(1, 1)]).await;
@@ -87,27 +88,26 @@ fn init_writes_a_valid_file_for_each_source_and_impossible_settings_are_refused(
     let shown = call(&init("bridge", &["--source", "nats", "--broker", "kafka"]), &["check", "--show"], 0);
     assert!(shown.contains("consumer[0].route[0].kafka.topic"), "{shown}");
 
-    let config = base.clone().with("database.schema", "consumer_billing").with("route.0.stdout", "{}");
-    let config = config.with("source.name", "billing").with("source.url", "nats://127.0.0.1:1?stream=A&consumer=b");
-    assert!(call(&config, &["run", "--until-idle"], 2).contains("cannot be used with `[source]`"));
+    let config = base.clone().with_consumer("nats://127.0.0.1:1?stream=A&consumer=b").with("route.0.stdout", "{}");
+    assert!(call(&config, &["run", "--until-idle"], 2).contains("cannot be used with `[[consumer]]`"));
     for (key, value, reason) in [
-        ("source.url", "sns+arn:aws:sns:us-east-1:1:t", "sns has no subscriber"),
-        ("source.url", "memory:", "only within a Rust program"),
-        ("source.url", "nats://localhost?stream=A", "option consumer: is missing"),
-        ("database.schema", "outbox", "must start with `consumer_`"),
-        ("source.name", "Billing", "source.name"),
-        ("source.mapping", r#"{"event_id": {"value": "1"}}"#, "event_id: cannot be a constant"),
-        ("source.inbox_retention", "1d", "at least 14 days"),
-        ("outboxes.schemas", "tenant_*", "a source fills one outbox"),
-        ("capture.slot", "app", "write `[[consumer]]` instead"),
+        ("consumer.0.source.0.url", "sns+arn:aws:sns:us-east-1:1:t", "sns has no subscriber"),
+        ("consumer.0.source.0.url", "memory:", "only within a Rust program"),
+        ("consumer.0.source.0.url", "nats://localhost?stream=A", "option consumer: is missing"),
+        ("consumer.0.schema", "outbox", "must start with `consumer_`"),
+        ("consumer.0.name", "Billing", "consumer[0].name"),
+        ("consumer.0.source.0.mapping", r#"{"event_id": {"value": "1"}}"#, "event_id: cannot be a constant"),
+        ("consumer.0.inbox_retention", "1d", "at least 14 days"),
+        ("outboxes.schemas", "tenant_*", "run the consumers in a separate relay"),
+        ("capture.slot", "app", "needs a `[[route]]`"),
+        ("source.name", "billing", "write `OUTBOX__CONSUMER__0__NAME`"),
     ] {
         let text = call(&config.clone().with(key, value), &["check"], 2);
         assert!(text.contains(reason), "{key}: {text}");
     }
-    let unnamed = base.clone().with("source.url", "redis://localhost?stream=a&group=b").with("route.0.stdout", "{}");
-    let text = call(&unnamed, &["check"], 2);
-    assert!(text.contains("database.schema: must start with") && text.contains("source.name: is missing"), "{text}");
-    assert!(call(&base.clone().with("route.0.discard", "{}"), &["check"], 2).contains("requires `[source]`"));
+    let unnamed = base.clone().with("consumer.0.source.0.url", "redis://localhost?stream=a&group=b");
+    assert!(call(&unnamed, &["check"], 2).contains("consumer[0].name: is missing"));
+    assert!(call(&base.clone().with("route.0.discard", "{}"), &["check"], 2).contains("requires `[[consumer]]`"));
     assert!(call(&base, &["init", "--source", "webhook"], 2).contains("cannot be a source"));
 }
 

@@ -88,7 +88,7 @@ async fn lag_on_redis_is_shown_and_an_operators_skip_is_kept_as_a_possible_gap()
     let (subscription, db) = (Subscription::provision("redis").await, Database::shared("lag"));
     let config = printing(&db, &subscription);
     // Nothing listens on port 1, so the local queue stays full.
-    let stuck = source(&db, &subscription).with("source.max_backlog", "2").with_short_lease();
+    let stuck = source(&db, &subscription).with("consumer.0.max_backlog", "2").with_short_lease();
     let stuck = stuck.with("route.0.webhook.url", "http://127.0.0.1:1/").with("route.0.webhook.signing", "none");
     publish(&subscription, &orders(0..7)).await;
     let relay = stuck.start_with(&[]).await;

@@ -146,7 +146,7 @@ async fn python_bug_on_a_quiet_route_is_a_retry_at_once_on_nats() {
 async fn full_queue_leaves_the_backlog_in_nats_and_a_bridge_to_redis_keeps_its_order() {
     let (from, to) = (Subscription::provision("nats").await, Subscription::provision("redis").await);
     let db = Database::shared("source_bridge");
-    let config = source(&db, &from).with("source.max_backlog", "10").with("route.0.name", "bridge");
+    let config = source(&db, &from).with("consumer.0.max_backlog", "10").with("route.0.name", "bridge");
     let config = config.with("route.0.redis.stream", &to.name);
     let events: Vec<_> = (1..=40).map(|order| placed(1, order)).collect();
     publish(&from, &events).await;

@@ -23,7 +23,8 @@ async fn plain_client_is_handled_once_the_mapping_is_right(broker: &str) {
     for order in [1, 2, 2] {
         client.publish_raw(&body(order)).await;
     }
-    let wrong = config.clone().with("source.mapping", &MAPPING.replace("pattern", "kind")).start_with(&[]).await;
+    let wrong =
+        config.clone().with("consumer.0.source.0.mapping", &MAPPING.replace("pattern", "kind")).start_with(&[]).await;
     wait_for(&db, "SELECT count(*) FROM consumer_billing.dead_letters", "3").await;
     let first = db.psql("SELECT event_id FROM consumer_billing.dead_letters ORDER BY id LIMIT 1");
     let shown = call(&config, &["dead-letters", "show", &first], 0);
@@ -33,7 +34,7 @@ async fn plain_client_is_handled_once_the_mapping_is_right(broker: &str) {
     assert_eq!(wrong.stop().await, Some(0));
 
     call(&config, &["dead-letters", "redrive", "--all"], 0);
-    let _relay = config.with("source.mapping", MAPPING).start_with(&[]).await;
+    let _relay = config.with("consumer.0.source.0.mapping", MAPPING).start_with(&[]).await;
     wait_for(&db, INVOICES, "1 2 2").await;
     for order in [3, 4] {
         client.publish_raw(&body(order)).await;
@@ -77,6 +78,7 @@ async fn nodejs_handles_nestjs_on_rabbitmq() {
     assert!(output.status.success(), "{output:?}");
     let handler = Handler::new(Language::Node);
     let _process = handler.start(&db.url());
-    let _relay = handler.route(source(&db, &subscription)).with("source.mapping", MAPPING).start_with(&[]).await;
+    let _relay =
+        handler.route(source(&db, &subscription)).with("consumer.0.source.0.mapping", MAPPING).start_with(&[]).await;
     wait_for(&db, INVOICES, "1 2 3 4 5").await;
 }

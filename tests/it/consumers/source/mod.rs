@@ -1,4 +1,4 @@
-//! The binary with `[[consumer]]` or `[source]`, and the example HTTP handlers.
+//! The binary with `[[consumer]]`, and the example HTTP handlers.
 
 mod acknowledging;
 mod batch_rollout;
@@ -92,8 +92,7 @@ fn unmigrated_source(db: &Database, subscription: &Subscription) -> RelayConfig 
     if subscription.broker == "sqs" {
         url.push_str("&access_key_id=demo&secret_access_key=demo");
     }
-    let config = RelayConfig::new(&db.url()).with("database.schema", "consumer_billing");
-    config.with("source.name", "billing").with("source.url", &url)
+    RelayConfig::new(&db.url()).with_consumer(&url)
 }
 
 /// Runs a command that must exit with `code`, and returns its output.

@@ -32,7 +32,7 @@ impl Case {
     async fn new(broker: &str) -> Self {
         let (subscription, db) = (Subscription::provision(broker).await, Database::shared("recreated"));
         let config = source(&db, &subscription).with("route.0.name", "out").with("route.0.stdout", "{}");
-        let mut case = Self { subscription, db, config: config.with("source.max_backlog", "3"), sent: 0 };
+        let mut case = Self { subscription, db, config: config.with("consumer.0.max_backlog", "3"), sent: 0 };
         if case.has_positions() {
             case.change_url("", "");
         }
@@ -45,7 +45,7 @@ impl Case {
 
     fn change_url(&mut self, old: &str, new: &str) {
         let url = self.subscription.urls()[1].replacen(old, new, 1) + "&start_from_now=true";
-        self.config = self.config.clone().with("source.url", &url);
+        self.config = self.config.clone().with("consumer.0.source.0.url", &url);
     }
 
     async fn start(&self) -> Relay {
@@ -105,7 +105,7 @@ async fn deleted_or_renamed_group_repeats_nothing(broker: &str) {
         if round == 1 {
             until("it is deleted", async || case.subscription.forget().await).await;
         }
-        case.config = case.config.with("source.url", url);
+        case.config = case.config.with("consumer.0.source.0.url", url);
         case.send(3).await;
 
         let relay = case.start().await;
@@ -247,7 +247,7 @@ async fn restore_loses_nothing_on_redis() {
 #[tokio::test(flavor = "multi_thread")]
 async fn two_replicas_of_a_new_kafka_group_have_no_gap_before_its_start() {
     let mut case = Case::new("kafka").await;
-    case.config = case.config.with("source.url", &case.subscription.urls()[1]);
+    case.config = case.config.with("consumer.0.source.0.url", &case.subscription.urls()[1]);
     case.send(5).await;
     Connected(case.subscription.clone(), case.subscription.publisher()).delete_all().await;
     let _relays = [case.start().await, case.start().await];

@@ -9,9 +9,10 @@ use outbox_testkit::subscriber_suite::Subscription as _;
 use uuid::Uuid;
 
 use super::replicas::JUMPS;
-use super::{call, event, placed, publish, unmigrated_source, wait_for};
+use super::{call, event, placed, publish, subscriber_url, unmigrated_source, wait_for};
 use crate::fixtures::database::Database;
 use crate::fixtures::destination::{Destination as _, Restartable as _, WebhookEndpoint};
+use crate::fixtures::relay::RelayConfig;
 
 /// Enough aggregates that each of two relays owns some.
 const AGGREGATES: u32 = 30;
@@ -20,6 +21,12 @@ const QUEUED: &str = "SELECT count(*) FROM consumer_billing.events";
 const DEAD: &str = "SELECT count(*) FROM consumer_billing.dead_letters";
 const OWNERS: &str = "SELECT count(DISTINCT owner) FROM consumer_billing.buckets";
 const RECEIVED: &str = "SELECT count(DISTINCT event_id) FROM inbox.processed_events";
+
+/// The consumer of [`unmigrated_source`], as the release's `[source]` describes it.
+fn released_source(db: &Database, subscription: &Subscription) -> RelayConfig {
+    let config = RelayConfig::new(&db.url()).released().with("database.schema", "consumer_billing");
+    config.with("source.name", "billing").with("source.url", &subscriber_url(subscription))
+}
 
 /// Publishes to the source's stream, and records the order for the history checker.
 struct Producer<'a> {
@@ -67,9 +74,9 @@ async fn released_nats_source_keeps_its_order_and_inbox_through_an_upgrade_and_a
     let mut producer = Producer { db: &db, subscription: &subscription, history: History::default(), sent: 0 };
     let mut handler = WebhookEndpoint::own().await;
     handler.provision().await;
-    let current = handler.configure(unmigrated_source(&db, &subscription));
-    let current = current.with("route.0.name", "handler").with("relay.probe_max", "250ms");
-    let released = current.released();
+    let route = |config| handler.configure(config).with("route.0.name", "handler").with("relay.probe_max", "250ms");
+    let current = route(unmigrated_source(&db, &subscription));
+    let released = route(released_source(&db, &subscription));
 
     // The release delivers some events, and leaves a dead letter and a backlog. The dead letter has an aggregate of its
     // own, because later events would overtake it.
@@ -136,15 +143,16 @@ async fn released_nats_positions_gaps_and_mapped_ids_carry_over() {
     let db = Database::unmigrated("positions_released");
     let mapping =
         r#"{"event_id": {"path": ["id"]}, "event_type": {"path": ["type"]}, "aggregate_id": {"path": ["key"]}}"#;
-    let current = unmigrated_source(&db, &subscription).with("source.mapping", mapping).with("route.0.stdout", "{}");
-    let released = current.released();
+    let current =
+        unmigrated_source(&db, &subscription).with("consumer.0.source.0.mapping", mapping).with("route.0.stdout", "{}");
+    let released = released_source(&db, &subscription).with("source.mapping", mapping).with("route.0.stdout", "{}");
     let send = async |messages: &[(u32, u32)]| {
         for (id, key) in messages {
             broker.publish_raw(&format!(r#"{{"id":{id},"type":"placed","key":{key}}}"#)).await;
         }
     };
     // Returns the number of events that a relay delivers on its way to a position.
-    let run = async |config: &crate::fixtures::relay::RelayConfig, position: &str| {
+    let run = async |config: &RelayConfig, position: &str| {
         let relay = config.start_with(&[]).await;
         wait_for(&db, POSITION, position).await;
         wait_for(&db, QUEUED, "0").await;

@@ -36,7 +36,7 @@ impl Service {
         let subscription = Subscription::provision(broker).await;
         let db = Database::shared("replicas");
         let url = subscriber_url(&subscription) + &options.replace("NAME", &subscription.name);
-        let config = source(&db, &subscription).with("source.url", &url).with("route.0.stdout", "{}");
+        let config = source(&db, &subscription).with("consumer.0.source.0.url", &url).with("route.0.stdout", "{}");
         Self { subscription, db, config, url, sent: 0 }
     }
 

@@ -9,6 +9,10 @@ use crate::fixtures::relay::{Relay, RelayConfig};
 
 const REFUSAL: &str = "schema consumer_billing belongs to consumer `billing`";
 
+fn in_schema_of_billing(name: &str, db: &Database, subscription: &Subscription) -> RelayConfig {
+    source(db, subscription).with("consumer.0.name", name).with("consumer.0.schema", "consumer_billing")
+}
+
 async fn start_refused(config: &RelayConfig) -> Relay {
     let relay = config.start_with(&[]).await;
     until("the refusal is logged", async || relay.logged(REFUSAL) > 0).await;
@@ -24,7 +28,7 @@ async fn copy_takes_no_events_even_while_the_owner_restarts_on_nats() {
     let orders = Subscription::provision("nats").await;
     let parcels = Subscription::provision("nats").await;
     let billing = source(&db, &orders).with("route.0.stdout", "{}");
-    let shipping = Handler::new(Language::Python).route(source(&db, &parcels)).with("source.name", "shipping");
+    let shipping = Handler::new(Language::Python).route(in_schema_of_billing("shipping", &db, &parcels));
     let owner = billing.start_with(&[]).await;
     owner.wait_owner().await;
     publish(&parcels, &[placed(1, 1)]).await;
@@ -50,7 +54,7 @@ async fn sources_that_share_a_handler_share_a_schema_on_nats() {
     let mut relays = Vec::new();
     for name in ["billing", "refunds"] {
         let subscription = Subscription::provision("nats").await;
-        let config = source(&db, &subscription).with("source.name", name).with("route.0.stdout", "{}");
+        let config = in_schema_of_billing(name, &db, &subscription).with("route.0.stdout", "{}");
         let relay = config.start_with(&[]).await;
         until("the source receives", async || relay.probe("/readyz").await.0 == 200).await;
         relays.push(relay);

@@ -72,7 +72,7 @@ const KEYS: &[Key] = &[
         WEBHOOK,
         "responses",
         Kind::Choice(&["webhook", "handler"]),
-        KeyDefault::Described("`handler` in a `[[consumer]]` or with `[source]`, otherwise `webhook`"),
+        KeyDefault::Described("`handler` in a `[[consumer]]`, otherwise `webhook`"),
         "What error statuses mean. `webhook`: they may be an outage, and use attempts only while other events succeed. `handler`: [422 rejects the event and 500 uses an attempt](../guides/http-handlers.md#responses).",
     ),
     key(

@@ -58,8 +58,7 @@ fn check_supported(settings: &Settings) -> Result<(), CommandError> {
     }
 
     if settings.outboxes.iter().any(|outbox| outbox.consumer().is_some()) {
-        let text = "--until-idle: cannot be used with `[source]` or `[[consumer]]`, because a broker does not show \
-                    when it is empty";
+        let text = "--until-idle: cannot be used with `[[consumer]]`, because a broker does not show when it is empty";
         return Err(CommandError::Usage(text.to_owned()));
     }
     Ok(())

@@ -31,13 +31,9 @@ pub(super) fn check_consumers(
         problems.push(InvalidInput::new("consumer", format!("too many consumers: {count}, at most {MAX_CONSUMERS}")));
     }
 
-    for (section, reason) in [
-        ("outboxes", "tenants have a connection budget of their own; run the consumers in a separate relay"),
-        ("source", "it makes the whole file one consumer; move it and its routes into a `[[consumer]]`"),
-    ] {
-        if let Some(key) = lookup.merged.first_key_of(section) {
-            problems.push(lookup.problem(key, format!("cannot be combined with `[[consumer]]`: {reason}")));
-        }
+    if let Some(key) = lookup.merged.first_key_of("outboxes") {
+        let problem = "cannot be combined with `[[consumer]]`: tenants have a connection budget of their own";
+        problems.push(lookup.problem(key, problem).remedy("run the consumers in a separate relay"));
     }
 
     if layout == Layout::ConsumersOnly {
@@ -54,8 +50,8 @@ fn refuse_keys_of_main_outbox(lookup: &Lookup<'_>, outboxes: &[Outbox], problems
         problems.push(lookup.problem(key, problem));
     }
 
-    // With `[source]`, `database.schema` names the consumer's schema, but a `[[consumer]]` ignores that key. If a
-    // converted file still has it and no consumer uses that schema, the events that wait there are never delivered.
+    // A `[[consumer]]` ignores `database.schema`. If that names a consumer's schema which no consumer uses, the events
+    // that wait there are never delivered.
     let database = Section::new(lookup, "database");
     let schema = database.text("schema").unwrap_or_default();
     let is_left_over = schema.starts_with(SCHEMA_PREFIX) && outboxes.iter().all(|outbox| outbox.name != schema);

@@ -1,10 +1,6 @@
 //! Reads and validates the settings of consumers.
 //!
-//! A configuration describes consumers in one of two ways:
-//!
-//! - Each `[[consumer]]` has its own schema, `[[consumer.source]]` tables and `[[consumer.route]]` tables.
-//! - `[source]` makes the whole file one consumer with one source. It uses `database.schema` and the `[[route]]`
-//!   tables.
+//! Each `[[consumer]]` has its own schema, `[[consumer.source]]` tables and `[[consumer.route]]` tables.
 //!
 //! The readers add each error to `problems` and continue where they can, so that one run reports all errors.
 
@@ -58,26 +54,7 @@ pub(super) fn read_consumer_table(
     Some((consumer, schema))
 }
 
-/// Reads the consumer that `[source]` describes. Returns `None` if the section is invalid.
-pub(super) fn read_top_level_consumer(lookup: &Lookup<'_>, problems: &mut Vec<InvalidInput>) -> Option<Consumer> {
-    for (section, reason) in [
-        ("outboxes", "a source fills one outbox; run a separate relay for each source"),
-        ("capture", "captured and received events would share the routes; write `[[consumer]]` instead"),
-    ] {
-        if let Some(key) = lookup.merged.first_key_of(section) {
-            problems.push(lookup.problem(key, format!("cannot be combined with `[source]`: {reason}")));
-        }
-    }
-
-    let database = Section::new(lookup, "database");
-    check_schema_prefix(&database, &database.text("schema").unwrap_or_default(), problems);
-
-    // The one table has the keys of both the consumer and its source.
-    let path = KeyPath::top_level("source");
-    read_consumer(lookup, &path, std::slice::from_ref(&path), problems)
-}
-
-/// Reads what `[[consumer]]` and `[source]` have in common. Returns `None` if the name or a source is unusable.
+/// Reads everything but the schema. Returns `None` if the name or a source is unusable.
 fn read_consumer(
     lookup: &Lookup<'_>,
     path: &KeyPath,
@@ -174,11 +151,9 @@ pub(super) fn add_webhook_response_defaults(values: &mut ParsedValues, merged: &
         return;
     }
 
-    let is_whole_file_a_consumer = merged.has_section("source");
-    for webhook in merged.broker_tables.keys().filter(|table| table.name == "webhook") {
-        let is_in_consumer_table = webhook.scope.consumer.is_some();
-        if is_whole_file_a_consumer || is_in_consumer_table {
-            let path = webhook.path().child("responses");
+    for table in merged.broker_tables.keys() {
+        if table.name == "webhook" && table.scope.consumer.is_some() {
+            let path = table.path().child("responses");
             values.entry(path).or_insert_with(|| ParsedEntry::from_default_text("handler"));
         }
     }

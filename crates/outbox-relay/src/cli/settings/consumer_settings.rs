@@ -1,6 +1,4 @@
-//! The validated settings of a consumer.
-//!
-//! It is configured by a `[[consumer]]` table, or by `[source]` if it is the only one in the file.
+//! The validated settings of a `[[consumer]]`.
 
 use std::time::Duration;
 
@@ -17,7 +15,7 @@ pub(super) const SCHEMA_PREFIX: &str = "consumer_";
 
 #[derive(Debug, Clone)]
 pub(crate) struct Consumer {
-    /// The path of its `[[consumer]]`, or of `[source]`.
+    /// The path of its `[[consumer]]`.
     pub(super) path: KeyPath,
     pub(crate) name: String,
     /// At least one.
@@ -29,7 +27,7 @@ pub(crate) struct Consumer {
 
 #[derive(Debug, Clone)]
 pub(crate) struct SubscriptionSettings {
-    /// The path of its `[[consumer.source]]`, or of `[source]`.
+    /// The path of its `[[consumer.source]]`.
     pub(super) path: KeyPath,
     /// Describes the subscription, without credentials.
     pub(crate) description: String,
@@ -40,10 +38,6 @@ pub(crate) struct SubscriptionSettings {
 impl SubscriptionSettings {
     /// Names the source of `consumer` in a report.
     pub(crate) fn label(&self, consumer: &Consumer) -> String {
-        let source_index = self.path.source;
-        match source_index {
-            Some(index) => format!("consumer `{}`, source {index}", consumer.name),
-            None => "source".to_owned(),
-        }
+        format!("consumer `{}`, source {}", consumer.name, self.path.source.unwrap_or_default())
     }
 }

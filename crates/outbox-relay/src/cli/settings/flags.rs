@@ -2,7 +2,6 @@
 
 use super::layers;
 use super::merged::MergedValues;
-use super::only_consumer::pin_schema_if_renamed;
 use super::path::{KeyPath, Scope};
 use super::raw::{Raw, RawEntry};
 use crate::admin::failure::problem::{InvalidInput, Origin};
@@ -11,11 +10,7 @@ pub(super) fn add(merged: &mut MergedValues, flags: &[String]) {
     let mut layer = Vec::new();
     for flag in flags {
         match parse(merged, flag) {
-            Ok((written, raw)) => {
-                pin_schema_if_renamed(merged, &written);
-                let path = merged.aliases.resolve(written);
-                layer.push((path, RawEntry { raw, origin: Origin::Flag }));
-            }
+            Ok((path, raw)) => layer.push((path, RawEntry { raw, origin: Origin::Flag })),
             Err(problem) => merged.problems.push(problem),
         }
     }
@@ -32,6 +27,7 @@ fn parse(merged: &MergedValues, flag: &str) -> Result<(KeyPath, Raw), InvalidInp
     if let Some(definition) = merged.registry.find(&path.key)
         && definition.key.is_secret()
         && !definition.is_file_form
+        && !path.is_source_without_consumer()
     {
         let problem =
             InvalidInput::new(path.to_string(), "may contain a secret, and other users can see command lines");
@@ -49,9 +45,7 @@ fn with_route_index(merged: &MergedValues, path: KeyPath) -> Result<KeyPath, Inv
         _ => return Ok(path),
     };
 
-    // If the file has one consumer and no `[[route]]`, `route` may be an alias for that consumer's routes.
-    let consumer = if merged.aliases.has_route_aliases { Some(0) } else { None };
-    if merged.routes_of(consumer).count() > 1 {
+    if merged.top_level_routes().count() > 1 {
         let problem = InvalidInput::new(path.to_string(), "needs a route index").at(&Origin::Flag);
         return Err(problem.remedy(format!("write `route[0].{below}`, counted from 0")));
     }

@@ -8,8 +8,7 @@ pub(super) const DESTINATION_KEYS: [&str; 9] =
 /// table of a custom publisher.
 pub(super) const QUEUE_KEY: &str = "queue";
 
-/// The keys that describe a consumer as a whole. They are set in `[[consumer]]` and not in `[[consumer.source]]`. A
-/// `[source]` table stands for both, so it has them too.
+/// The keys that describe a consumer as a whole. They are set in `[[consumer]]` and not in `[[consumer.source]]`.
 pub(super) const CONSUMER_KEYS: [&str; 3] = ["name", "max_backlog", "inbox_retention"];
 
 /// The keys of a route that give way to a custom publisher of the same name. If a publisher is called `headers`, for

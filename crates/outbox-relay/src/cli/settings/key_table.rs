@@ -157,23 +157,20 @@ pub(crate) const KEYS: &[Key] = &[
         KeyDefault::Described("30d"),
         "How long received event IDs are kept to drop duplicates: at least 14d, or `off` to keep them all.",
     ),
-    // [source]
-    key(SOURCE, "name", Kind::Text, KeyDefault::Described("required with `url`"), "As in `[[consumer]]`."),
+    // [[consumer.source]]
     key(
         SOURCE,
         "url",
         Kind::Secret,
-        KeyDefault::Described("no source"),
+        KeyDefault::Described("required without a broker table"),
         "[Subscriber URL](broker-urls.md), such as `nats://localhost?stream=EVENTS&consumer=billing`.",
     ),
-    key(SOURCE, "max_backlog", Kind::Number, KeyDefault::Described("50000"), "As in `[[consumer]]`."),
-    key(SOURCE, "inbox_retention", Kind::OptionalDuration, KeyDefault::Described("30d"), "As in `[[consumer]]`."),
     key(
         SOURCE,
         "mapping",
         Kind::Any,
         KeyDefault::Described("none"),
-        "The table `[source.mapping]`. As a variable or flag: a JSON object.",
+        "The table `[consumer.source.mapping]`. As a variable or flag: a JSON object.",
     ),
     // [relay], and its overrides in [[route]]
     key(

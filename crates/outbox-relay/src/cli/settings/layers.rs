@@ -21,6 +21,11 @@ pub(super) fn add(merged: &mut MergedValues, layer: Vec<(KeyPath, RawEntry)>) {
     let paths_in_layer: Vec<KeyPath> = layer.iter().map(|(path, _)| path.clone()).collect();
 
     for (path, entry) in layer {
+        if path.is_source_without_consumer() {
+            merged.report_fatal(placement::source_without_consumer(&path, &entry.origin));
+            continue;
+        }
+
         // A value that is in the wrong table still implies its consumer, source and route. It implies no destination,
         // because the only such values in a destination are those that belong to the route.
         record_consumer_source_and_route(merged, &path, &entry.origin);

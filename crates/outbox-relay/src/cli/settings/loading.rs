@@ -14,10 +14,7 @@ use super::table::Broker;
 #[cfg(feature = "traces")]
 use super::traces::otel::OtelVariables;
 use super::{DEFAULT_FILE, Inputs, Needs, Settings};
-use super::{
-    consumer, destinations, flags, indexes, model, only_consumer, route_urls, text_file, token_file, toml_file,
-    variables,
-};
+use super::{consumer, destinations, flags, indexes, model, route_urls, text_file, token_file, toml_file, variables};
 use crate::admin::failure::problem::{InvalidInput, MAX_PROBLEMS};
 
 /// Loads and validates the configuration against the given publisher registry.
@@ -32,52 +29,6 @@ pub(crate) fn load(inputs: &Inputs, needs: Needs, brokers: &'static [Broker]) ->
 pub(super) fn load_with(inputs: &Inputs, needs: Needs, registry: Registry) -> Result<Settings, Vec<InvalidInput>> {
     let mut merged = MergedValues { registry, ..MergedValues::default() };
     add_file(&mut merged, inputs);
-    let with_aliases = only_consumer::aliases(&merged).map(|aliases| MergedValues { aliases, ..merged.clone() });
-
-    let problems = match load_on_top_of(merged, inputs, needs) {
-        Ok(settings) => return Ok(settings),
-        Err(problems) => problems,
-    };
-
-    // If the file has only one `[[consumer]]`, a variable such as `OUTBOX__ROUTE__0__WEBHOOK__URL` is ambiguous. Taken
-    // literally, it adds a route beside the consumer. As an alias, it changes the consumer's own route. The literal
-    // reading has just failed, so try the aliases. If both fail, report the reading with fewer errors.
-    let Some(with_aliases) = with_aliases else { return Err(problems) };
-    match load_on_top_of(with_aliases, inputs, needs) {
-        Ok(settings) => Ok(settings),
-        Err(fewer) if fewer.len() < problems.len() => Err(fewer),
-        Err(_) => Err(problems),
-    }
-}
-
-fn file_path(inputs: &Inputs) -> &Path {
-    inputs.file.as_deref().unwrap_or(Path::new(DEFAULT_FILE))
-}
-
-/// Adds the file that `--config` names, or else the default file if it exists.
-fn add_file(merged: &mut MergedValues, inputs: &Inputs) {
-    let path = file_path(inputs);
-    let file = File::open(path);
-    let is_missing = file.as_ref().is_err_and(|error| error.kind() == ErrorKind::NotFound);
-    if is_missing && inputs.file.is_none() {
-        return;
-    }
-    merged.has_file = true;
-
-    let name = path.display().to_string();
-    match file.and_then(text_file::read) {
-        Ok(text) => toml_file::add(merged, &name, &text),
-        Err(error) => {
-            // A file's content or a URL in place of the path would have its passwords printed.
-            let may_be_secret = name.contains('\n') || name.contains("://");
-            let shown = if may_be_secret { outbox_tls::HIDDEN_NAME.to_owned() } else { format!("`{name}`") };
-            merged.report_fatal(InvalidInput::new("--config", format!("{shown} can't be read: {error}")));
-        }
-    }
-}
-
-/// Adds the variables and flags to `merged`, which holds the file, and builds the settings from the result.
-fn load_on_top_of(mut merged: MergedValues, inputs: &Inputs, needs: Needs) -> Result<Settings, Vec<InvalidInput>> {
     variables::add(&mut merged, &inputs.env);
     flags::add(&mut merged, &inputs.overrides);
     indexes::check(&mut merged);
@@ -115,4 +66,30 @@ fn load_on_top_of(mut merged: MergedValues, inputs: &Inputs, needs: Needs) -> Re
         settings.trace_warnings = otel.complete(settings.traces.as_mut(), &values);
     }
     Ok(settings)
+}
+
+fn file_path(inputs: &Inputs) -> &Path {
+    inputs.file.as_deref().unwrap_or(Path::new(DEFAULT_FILE))
+}
+
+/// Adds the file that `--config` names, or else the default file if it exists.
+fn add_file(merged: &mut MergedValues, inputs: &Inputs) {
+    let path = file_path(inputs);
+    let file = File::open(path);
+    let is_missing = file.as_ref().is_err_and(|error| error.kind() == ErrorKind::NotFound);
+    if is_missing && inputs.file.is_none() {
+        return;
+    }
+    merged.has_file = true;
+
+    let name = path.display().to_string();
+    match file.and_then(text_file::read) {
+        Ok(text) => toml_file::add(merged, &name, &text),
+        Err(error) => {
+            // A file's content or a URL in place of the path would have its passwords printed.
+            let may_be_secret = name.contains('\n') || name.contains("://");
+            let shown = if may_be_secret { outbox_tls::HIDDEN_NAME.to_owned() } else { format!("`{name}`") };
+            merged.report_fatal(InvalidInput::new("--config", format!("{shown} can't be read: {error}")));
+        }
+    }
 }

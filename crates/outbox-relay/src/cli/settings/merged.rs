@@ -6,18 +6,14 @@
 
 use std::collections::BTreeMap;
 
-use super::aliases::Aliases;
 use super::path::{KeyPath, Scope};
 use super::raw::RawEntry;
 use super::registry::Registry;
 use crate::admin::failure::problem::{InvalidInput, Origin};
 
 /// The result of merging all layers so far: the unparsed value of each key, and the tables that they mention.
-#[derive(Debug, Clone, Default)]
+#[derive(Debug, Default)]
 pub(crate) struct MergedValues {
-    /// The short paths that variables and flags may use if the file has only one `[[consumer]]`, such as `source.url`
-    /// for `consumer[0].source[0].url`.
-    pub(super) aliases: Aliases,
     /// The keys and brokers that exist.
     pub(super) registry: Registry,
     pub(crate) values: BTreeMap<KeyPath, RawEntry>,
@@ -73,11 +69,6 @@ impl MergedValues {
             .map(|(table, origin)| (table.name.as_str(), origin))
     }
 
-    /// Whether any key of a top-level section is set.
-    pub(super) fn has_section(&self, section: &str) -> bool {
-        self.first_key_of(section).is_some()
-    }
-
     /// The first key that is set in a top-level section, such as `capture.slot` for `capture`.
     pub(super) fn first_key_of(&self, section: &str) -> Option<&KeyPath> {
         self.values.keys().find(|path| path.consumer.is_none() && path.key.split('.').next() == Some(section))
@@ -113,8 +104,8 @@ impl MergedValues {
         self.broker_tables.insert(BrokerTable { scope, name: broker.to_owned() }, url_origin.clone());
     }
 
-    /// Reports an unusable file or URL. Loading then stops before the settings are built, which would report all the
-    /// keys in that file or URL as missing.
+    /// Reports an unusable file, table or URL. Loading then stops before the settings are built, which would report all
+    /// of its keys as missing.
     pub(super) fn report_fatal(&mut self, problem: InvalidInput) {
         self.problems.push(problem);
         self.has_fatal_error = true;

@@ -22,13 +22,11 @@ mod source_keys;
 pub(crate) mod table;
 
 // Step 1: merging the inputs.
-mod aliases;
 mod flags;
 mod indexes;
 mod layers;
 mod loading;
 mod merged;
-mod only_consumer;
 mod placement;
 mod raw;
 mod route_urls;

@@ -34,7 +34,8 @@ pub(super) fn build(
 ) -> Result<Settings, Vec<InvalidInput>> {
     let top_level_routes = RouteList::read_top_level(lookup, needs, &mut problems);
     let Some(database_section) = read_database(lookup, needs, &top_level_routes, &mut problems) else {
-        report_remaining_problems(lookup, &top_level_routes, &mut problems);
+        // These sections need no database, so their errors can still be reported.
+        ProcessSections::read(lookup, None, &mut problems);
         return Err(problems);
     };
 
@@ -91,12 +92,6 @@ fn read_database(
     }
 
     database::read(lookup, top_level_routes.filters.as_ref(), problems)
-}
-
-/// Reads the sections that need no database, only to report their errors.
-fn report_remaining_problems(lookup: &Lookup<'_>, top_level_routes: &RouteList, problems: &mut Vec<InvalidInput>) {
-    outbox_list::read_top_level_kind(lookup, top_level_routes, problems);
-    ProcessSections::read(lookup, None, problems);
 }
 
 /// The sections that configure the whole process, and can be validated without an outbox.

@@ -62,35 +62,13 @@ impl TopLevelOutbox {
             queues::read(lookup, &routes.valid, schema, problems)
         };
 
-        let kind = match read_top_level_kind(lookup, &routes, problems) {
-            OutboxKind::Main if tenants.is_some() => OutboxKind::Tenant,
-            kind => kind,
-        };
+        let kind = if tenants.is_some() { OutboxKind::Tenant } else { OutboxKind::Main };
         Self { kind, routes: routes.valid, queues: own_queues }
     }
 
     pub(super) fn into_outbox(self, database: Database, history: Option<History>) -> Outbox {
         let name = database.schema.as_str().to_owned();
         Outbox { name, kind: self.kind, database, routes: self.routes, queues: self.queues, history }
-    }
-}
-
-/// Finds out whose events the top-level routes publish. With `[source]`, the whole file describes one consumer.
-/// Otherwise they are the service's own events, which no route may discard.
-pub(super) fn read_top_level_kind(
-    lookup: &Lookup<'_>,
-    routes: &RouteList,
-    problems: &mut Vec<InvalidInput>,
-) -> OutboxKind {
-    if !lookup.merged.has_section("source") {
-        routes.refuse_discard(problems);
-        return OutboxKind::Main;
-    }
-
-    match consumer::read_top_level_consumer(lookup, problems) {
-        Some(consumer) => OutboxKind::Consumer(consumer),
-        // The errors of `[source]` have been reported. Validate the rest as if the section were not there.
-        None => OutboxKind::Main,
     }
 }
 

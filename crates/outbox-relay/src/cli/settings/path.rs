@@ -7,8 +7,8 @@
 //! - `route[1].destination[0].format` has the key `route.format`, route 1 and destination 0.
 //! - `consumer[2].source[0].url` has the key `source.url`, consumer 2 and source 0.
 //!
-//! So a destination or a consumer's route shares the definitions of `[[route]]`, and a consumer's source those of
-//! `[source]`. A [`Scope`] is the indexes of one route or destination, without a key.
+//! So a destination or a consumer's route shares the definitions of `[[route]]`. A [`Scope`] is the indexes of one
+//! route or destination, without a key.
 
 use std::fmt;
 
@@ -76,6 +76,11 @@ impl KeyPath {
         self.destination.is_some()
     }
 
+    /// Whether this is a path such as `source.url`, which is invalid because every source belongs to a consumer.
+    pub(crate) fn is_source_without_consumer(&self) -> bool {
+        self.first_segment() == "source" && self.consumer.is_none()
+    }
+
     /// The route or destination that the key belongs to.
     pub(crate) fn scope(&self) -> Option<Scope> {
         Some(Scope { consumer: self.consumer, route: self.route?, destination: self.destination })
@@ -119,9 +124,10 @@ impl KeyPath {
         match self.first_segment() {
             "consumer" => complete.consumer = self.consumer.or(Some(0)),
             "route" => complete.route = self.route.or(Some(0)),
-            "source" if self.consumer.is_some() => complete.source = self.source.or(Some(0)),
-            // Outside a consumer, `[source]` is a single table and not a list.
-            "source" => complete.source = None,
+            "source" => {
+                complete.consumer = self.consumer.or(Some(0));
+                complete.source = self.source.or(Some(0));
+            }
             _ => {}
         }
 
@@ -138,7 +144,7 @@ impl KeyPath {
         }
 
         let mut segments = Vec::new();
-        if first == "consumer" || self.consumer.is_some() {
+        if first != "route" || self.consumer.is_some() {
             segments.push(notation.item("consumer", self.consumer));
         }
         if first == "source" {
@@ -270,7 +276,7 @@ mod tests {
         check("consumer.1.name", "consumer[1].name", "OUTBOX__CONSUMER__1__NAME");
         check("consumer.1.source.2.url", "consumer[1].source[2].url", "OUTBOX__CONSUMER__1__SOURCE__2__URL");
         check("consumer[1].route[2].name", "consumer[1].route[2].name", "OUTBOX__CONSUMER__1__ROUTE__2__NAME");
-        check("source.url", "source.url", "OUTBOX__SOURCE__URL");
+        check("source.url", "consumer.source.url", "OUTBOX__CONSUMER__0__SOURCE__0__URL");
         check("route[01].window", "route[01].window", "OUTBOX__ROUTE[01]__WINDOW");
         check("route[x].window", "route[x].window", "OUTBOX__ROUTE[X]__WINDOW");
     }

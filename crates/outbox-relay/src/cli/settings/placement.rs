@@ -48,10 +48,34 @@ fn destination_without_index(path: &KeyPath, route: Scope, origin: &Origin) -> I
     InvalidInput::new(path.to_string(), "needs a destination index and a key").remedy(remedy)
 }
 
+/// Reports a top-level `[source]`, or a variable or flag for one of its keys.
+pub(super) fn source_without_consumer(path: &KeyPath, origin: &Origin) -> InvalidInput {
+    let consumer = KeyPath::of_consumer(0);
+    let replacement = match path.key.strip_prefix("source.").map(|name| name.trim_start_matches("0.")) {
+        Some(name) if CONSUMER_KEYS.contains(&name) => flag_or_variable(&consumer.child(name), origin),
+        Some(name) => flag_or_variable(&KeyPath::of_source(0, 0).child(name), origin),
+        None => "[[consumer.source]]".to_owned(),
+    };
+
+    let remedy = format!(
+        "write `{replacement}`, and move the consumer's schema and routes too; \
+         see \"Moving from [source]\" in the upgrade guide"
+    );
+    InvalidInput::new(&path.key, "`[source]` is replaced by `[[consumer]]`").at(origin).remedy(remedy)
+}
+
+/// Explains an invalid top-level route that a variable or flag adds beside a consumer. It was probably meant to change
+/// the consumer's route.
+pub(super) fn route_beside_consumer(route: Scope, origin: &Origin) -> InvalidInput {
+    let example = flag_or_variable(&Scope { consumer: Some(0), ..route }.path("KEY"), origin);
+    let problem = InvalidInput::new(route.to_string(), "publishes the service's own outbox").at(origin);
+    problem.remedy(format!("to change a consumer's route, write `{example}`"))
+}
+
 /// Reports a key of the consumer that is set in one of its sources.
 fn check_in_source(path: &KeyPath, below: &str) -> Option<InvalidInput> {
     let name = below.split('.').next()?;
-    if path.consumer.is_none() || !CONSUMER_KEYS.contains(&name) {
+    if !CONSUMER_KEYS.contains(&name) {
         return None;
     }
 

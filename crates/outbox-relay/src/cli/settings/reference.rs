@@ -20,15 +20,12 @@ const SECTIONS: &[Section] = &[
     Section::list(
         "consumer",
         "Receives events from brokers and delivers them to [HTTP handlers](../guides/http-handlers.md) or another \
-         broker. A file has up to 256 consumers.\n\n\
-         - Each has 1 to 16 `[[consumer.source]]` tables, with the `url`, broker table and `mapping` of \
-         [`[source]`](#source).\n\
-         - Its `[[consumer.route]]` tables have every key and table of [`[[route]]`](#route).",
+         broker. A file has up to 256 consumers. Their `[[consumer.route]]` tables have every key and table of \
+         [`[[route]]`](#route).",
     ),
-    Section::table(
+    Section::list(
         "source",
-        "Makes the whole file one consumer with one source, whose routes are those of `[[route]]`. `database.schema` \
-         must start with `consumer_`. A [broker table](broker-urls.md#tables) can take the place of `url`.",
+        "A consumer has 1 to 16 sources. A [broker table](broker-urls.md#tables) can take the place of `url`.",
     ),
     Section::table("source.mapping", include_str!("reference_source_mapping.md").trim_ascii_end()),
     Section::table("relay", "Delivery settings. Keys marked * can be overridden in each `[[route]]`."),
@@ -125,6 +122,7 @@ struct Page {
 impl Page {
     fn add_heading(&mut self, section: &Section) {
         let Section { name, is_list, about } = *section;
+        let name = KeyPath::top_level(name);
         let title = if is_list { format!("[[{name}]]") } else { format!("[{name}]") };
         let _ = write!(self.text, "\n## `{title}`\n\n{about}\n"); // writing to a String can't fail
     }

@@ -2,7 +2,7 @@
 //!
 //! The registry combines the relay's own key table with the keys of each broker, including custom publishers. Paths
 //! here have no list indexes: `route.kafka.topic` stands for that key in every route and destination. Broker tables
-//! include `[source.<broker>]` as well as `[route.<broker>]`.
+//! include `[consumer.source.<broker>]` as well as `[route.<broker>]`.
 
 use std::collections::BTreeMap;
 
@@ -108,6 +108,7 @@ impl Registry {
     /// The valid top-level table names, with duplicates.
     pub(super) fn table_names(&self) -> impl Iterator<Item = &'static str> + use<> {
         self.keys().map(|key| match key.place {
+            Place::Section("source") => "consumer",
             Place::Section(path) => path.split_once('.').map_or(path, |(table, _)| table),
             Place::RelayOrRoute => "relay",
         })
@@ -118,7 +119,7 @@ impl Registry {
         self.by_path.iter().filter(|(path, _)| is_in_source_table(path)).map(|(path, key)| (path, *key))
     }
 
-    /// The keys that a `[source.<broker>]` table can have.
+    /// The keys that a `[consumer.source.<broker>]` table can have.
     pub(super) fn keys_of_source_broker(&self, broker: &str) -> Vec<&'static Key> {
         let prefix = format!("source.{broker}.");
         self.source_paths().filter(|(path, _)| path.starts_with(&prefix)).map(|(_, key)| key).collect()

@@ -6,8 +6,8 @@ use super::layout::Layout;
 use super::lookup::Lookup;
 use super::path::{KeyPath, Scope};
 use super::table::UNMATCHED;
-use super::{Needs, RouteSettings, routes, unmatched};
-use crate::admin::failure::problem::InvalidInput;
+use super::{Needs, RouteSettings, placement, routes, unmatched};
+use crate::admin::failure::problem::{InvalidInput, Origin};
 
 pub(super) struct RouteList {
     /// The index of the `[[consumer]]` that has the routes, or `None` if they are at the top level.
@@ -22,9 +22,21 @@ impl RouteList {
     /// Reads the `[[route]]` tables. `needs.route` says whether the command requires each outbox to have a route.
     pub(super) fn read_top_level(lookup: &Lookup<'_>, needs: Needs, problems: &mut Vec<InvalidInput>) -> Self {
         // A configuration that has only consumers does not serve the top-level outbox.
-        let is_served = Layout::of(lookup.merged).serves_main();
-        let needs = Needs { route: needs.route && is_served, ..needs };
-        Self::read(lookup, None, needs, problems)
+        let layout = Layout::of(lookup.merged);
+        let needs = Needs { route: needs.route && layout.serves_main(), ..needs };
+
+        let earlier_problems = problems.len();
+        let list = Self::read(lookup, None, needs, problems);
+        list.refuse_discard(problems);
+
+        let first = Scope::of_route(None, 0);
+        if problems.len() > earlier_problems
+            && layout == Layout::MainAndConsumers
+            && let Some(origin @ (Origin::Env(_) | Origin::Flag)) = lookup.merged.array_tables.get(&first.table())
+        {
+            problems.push(placement::route_beside_consumer(first, origin));
+        }
+        list
     }
 
     /// Like [`read_top_level`](Self::read_top_level), for the `[[consumer]]` with this index.
@@ -46,8 +58,7 @@ impl RouteList {
         let filters = routes::combine_filters(lookup, consumer, &valid, problems);
         let mut list = Self { consumer, valid, filters };
 
-        let delivers_received_events = consumer.is_some() || lookup.merged.has_section("source");
-        if delivers_received_events && list.filters.as_ref().is_some_and(|filters| !filters.match_all()) {
+        if consumer.is_some() && list.filters.as_ref().is_some_and(|filters| !filters.match_all()) {
             list.add_unmatched_route(lookup, problems);
         }
         list
@@ -67,10 +78,10 @@ impl RouteList {
     }
 
     /// For routes that publish the service's own events: reports each `[route.discard]`.
-    pub(super) fn refuse_discard(&self, problems: &mut Vec<InvalidInput>) {
+    fn refuse_discard(&self, problems: &mut Vec<InvalidInput>) {
         for destination in self.valid.iter().flat_map(|route| &route.destinations) {
             if destination.broker.discards() {
-                let problem = "requires `[source]` or `[[consumer]]`, because it would delete produced events";
+                let problem = "requires `[[consumer]]`, because it would delete produced events";
                 let remedy = "remove single events with `events discard`";
                 problems.push(InvalidInput::new(destination.broker.path(), problem).remedy(remedy));
             }

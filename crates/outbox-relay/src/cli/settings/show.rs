@@ -42,8 +42,6 @@ pub(crate) fn all(values: &ParsedValues, merged: &MergedValues) -> Vec<Shown> {
     for key in KEYS.iter().filter(|key| !is_only_in_routes(key)) {
         listing.add_top_level(key);
     }
-    // `KEYS` has no broker's keys, so those of a top-level `[source]` are listed separately.
-    listing.add_source_brokers(&KeyPath::top_level("source"));
 
     for route in merged.top_level_routes() {
         listing.add_route(route);
@@ -108,7 +106,6 @@ impl Listing<'_> {
             self.add_value_or_default(key, &KeyPath::of_consumer(index).child(key.name));
         }
 
-        // A source shows no defaults, because its keys include those of a whole consumer, which are listed above.
         for source in self.merged.sources_of(index) {
             for key in keys_of("source") {
                 self.add_if_set(key, &source.child(key.name));
@@ -121,7 +118,7 @@ impl Listing<'_> {
         }
     }
 
-    /// Lists the keys that are set in a source's broker table, such as `[source.nats]`.
+    /// Lists the keys that are set in a source's broker table, such as `[consumer.source.nats]`.
     fn add_source_brokers(&mut self, source: &KeyPath) {
         // The registry has full names, such as `source.nats.stream`, which need only the source's indexes.
         for (full_name, key) in self.merged.registry.source_paths() {

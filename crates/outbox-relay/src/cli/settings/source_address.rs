@@ -4,7 +4,7 @@
 //!
 //! - the source's `url`, such as `nats://localhost?stream=EVENTS`;
 //! - a secret file that an option of that URL names, such as `password_file=/run/secret`;
-//! - the source's broker table, such as `[source.nats]`.
+//! - the source's broker table, such as `[consumer.source.nats]`.
 //!
 //! If the URL and the table set the same option, the one with the higher precedence applies. Setting it in both with
 //! equal precedence is an error.
@@ -92,8 +92,9 @@ impl SourceAddress {
     /// Turns an error of the subscriber, which names an option, into a problem with the key that the user must change.
     /// If the option `stream` "is missing", that is one of:
     ///
-    /// - `source.url: option stream: is missing`, if the source has a URL and nothing overrides that option;
-    /// - `source.nats.stream: is missing` otherwise.
+    /// - `consumer[0].source[0].url: option stream: is missing`, if the source has a URL and nothing overrides that
+    ///   option;
+    /// - `consumer[0].source[0].nats.stream: is missing` otherwise.
     pub(crate) fn problem_at_key(&self, error: ConfigError) -> InvalidInput {
         let ConfigError { field: option, problem, .. } = error;
 

@@ -1,6 +1,6 @@
 //! The parsed `url` of a consumer's source, and the values that take the place of its options.
 //!
-//! An option can also be set as a key of the source's broker table, such as `[source.nats]`. The one with the higher
+//! An option can also be set as a key of the source's broker table, such as `[consumer.source.nats]`. The one with the higher
 //! precedence then applies.
 
 use std::cmp::Ordering;

@@ -16,7 +16,7 @@ use toml::de::{DeArray, DeTable, DeValue};
 use super::merged::MergedValues;
 use super::path::{KeyPath, MAX_LIST_ITEMS};
 use super::raw::{Raw, RawEntry};
-use super::{layers, source_keys, toml_value};
+use super::{layers, placement, source_keys, toml_value};
 use crate::admin::failure::problem::{InvalidInput, MAX_PROBLEMS, Origin};
 
 /// Parses a configuration file. Errors never quote its text, which may contain secrets.
@@ -49,8 +49,10 @@ impl FileReader<'_> {
                 break;
             }
 
-            if let Err(problem) = self.add_section(name.get_ref(), content.get_ref()) {
-                let origin = self.origin(name.span().start);
+            let origin = self.origin(name.span().start);
+            if name.get_ref() == "source" {
+                self.merged.report_fatal(placement::source_without_consumer(&KeyPath::top_level("source"), &origin));
+            } else if let Err(problem) = self.add_section(name.get_ref(), content.get_ref()) {
                 self.merged.problems.push(problem.at(&origin));
             }
         }
@@ -152,7 +154,7 @@ impl FileReader<'_> {
 
         let problem = InvalidInput::new(name, "is outside any table");
         match registry.keys().find(|key| key.name == name) {
-            Some(key) => problem.remedy(format!("did you mean `{}`?", key.full_name())),
+            Some(key) => problem.remedy(format!("did you mean `{}`?", KeyPath::top_level(key.full_name()))),
             None => problem.nearest(name, registry.keys().map(|key| key.name)),
         }
     }
@@ -184,8 +186,6 @@ fn wrong_shape(name: &str, found: &DeValue<'_>) -> InvalidInput {
         ("route" | "consumer", DeValue::Table(_)) => {
             InvalidInput::new(name, "is a list").remedy(format!("write `[[{name}]]`"))
         }
-        ("source", DeValue::Array(_)) => InvalidInput::new(name, "is one table, not a list")
-            .remedy("for several, write `[[consumer]]` and `[[consumer.source]]`"),
         _ => InvalidInput::new(name, "is a table, not a value"),
     }
 }
@@ -244,8 +244,11 @@ mod tests {
         let registry = || Registry::new(crate::cli::brokers::ALL, &[]);
         for path in registry().known_keys() {
             let (table, _) = path.split_once('.').unwrap();
-            let text =
-                if matches!(table, "route" | "consumer") { format!("[[{table}]]") } else { format!("[{table}]") };
+            let text = match table {
+                "route" | "consumer" => format!("[[{table}]]"),
+                "source" => "[[consumer]]\n[[consumer.source]]".to_owned(),
+                _ => format!("[{table}]"),
+            };
             let mut merged = MergedValues { registry: registry(), ..MergedValues::default() };
             add(&mut merged, "outbox.toml", &text);
             assert!(merged.problems.is_empty(), "{path}: {:?}", merged.problems);

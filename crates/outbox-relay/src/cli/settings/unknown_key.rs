@@ -3,7 +3,7 @@
 //! `resolve` calls [`report`] for each path that has no definition. The guesses cover a key that is written in the
 //! wrong table, a misspelt name, and a table that is written as a value.
 
-use super::key_groups::{CONSUMER_KEYS, DESTINATION_KEYS, QUEUE_KEY};
+use super::key_groups::{DESTINATION_KEYS, QUEUE_KEY};
 use super::keys::{Key, Place};
 use super::path::{KeyPath, Scope};
 use super::registry::Registry;
@@ -71,7 +71,7 @@ impl UnknownKey<'_> {
             return Some(format!("the keys are {listed}; others go in `[[consumer.source]]` or `[[consumer.route]]`"));
         }
         if self.table == "source" {
-            return Some(format!("options such as `format` go in `source.url`; the keys are {listed}"));
+            return Some(format!("options such as `format` go in `url`; the keys are {listed}"));
         }
 
         if let Some(remedy) = self.same_name_in_other_table() {
@@ -82,7 +82,7 @@ impl UnknownKey<'_> {
         }
 
         let near = nearest(&self.path.key, known.iter().map(String::as_str))?;
-        Some(format!("did you mean `{near}`?"))
+        Some(format!("did you mean `{}`?", KeyPath::top_level(near)))
     }
 
     /// Recognizes a key of the route or destination, such as `format`, that was written below the header of its broker
@@ -107,8 +107,7 @@ impl UnknownKey<'_> {
     fn siblings<'k>(&self, known: &'k [String]) -> Vec<&'k str> {
         let mut siblings = Vec::new();
         for (table, name) in known.iter().filter_map(|key| key.rsplit_once('.')) {
-            let belongs_in_consumer = self.path.source.is_some() && CONSUMER_KEYS.contains(&name);
-            if table == self.table && !belongs_in_consumer {
+            if table == self.table {
                 siblings.push(name);
             }
         }

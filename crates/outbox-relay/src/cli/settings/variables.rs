@@ -3,7 +3,6 @@
 use std::ffi::{OsStr, OsString};
 
 use super::merged::MergedValues;
-use super::only_consumer::pin_schema_if_renamed;
 use super::path::{KeyPath, MAX_LIST_ITEMS};
 use super::raw::{Raw, RawEntry};
 use super::registry::Registry;
@@ -19,13 +18,11 @@ pub(super) fn add(merged: &mut MergedValues, env: &[(OsString, OsString)]) {
     for (name, value) in env {
         let name = name.to_string_lossy().into_owned();
         let Some(unprefixed) = name.strip_prefix(ENV_PREFIX) else { continue };
-        let Some(written) = parse_name(unprefixed) else {
+        let Some(path) = parse_name(unprefixed) else {
             merged.problems.push(unknown(&merged.registry, &name));
             continue;
         };
 
-        pin_schema_if_renamed(merged, &written);
-        let path = merged.aliases.resolve(written);
         match trimmed_text(&name, value) {
             Ok(text) => {
                 let raw = Raw::from_text(text, &path, &merged.registry);

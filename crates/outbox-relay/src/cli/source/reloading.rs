@@ -60,7 +60,7 @@ impl ReloadingSubscriber {
             return;
         };
         if new.subscription() != self.inner.subscription() || format_of(&*new) != format_of(&*self.inner) {
-            tracing::error!("source.url_file names another subscription or format; restart the relay to use it");
+            tracing::error!("a source's url_file names another subscription or format; restart the relay to use it");
             return;
         }
 

@@ -93,7 +93,6 @@ fn consumer_is_not_appended_to_a_file_that_it_would_break() {
     let file = directory.path().join("outbox.toml");
     for (text, reason) in [
         ("[package]", "not a relay's configuration"),
-        ("[database]\n[source]", "`[source]`, which cannot be combined"),
         ("[database]\n[outboxes]", "`[outboxes]`, which cannot be combined"),
         ("[[consumer]]\nname = 'order-mail'", "has the consumer `order-mail`"),
         ("consumer = [{ name = 'billing' }]", "as `[[consumer]]` tables"),

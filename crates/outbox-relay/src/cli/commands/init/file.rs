@@ -65,8 +65,8 @@ impl<'a> Existing<'a> {
 
     /// Fails unless a `[[consumer]]` with this name can be added.
     pub(super) fn check_new_consumer(&self, name: &str) -> Result<(), CommandError> {
-        if let Some(table) = ["source", "outboxes"].into_iter().find(|table| self.has(table)) {
-            return Err(refusal(self.path, &format!("has `[{table}]`, which cannot be combined with `[[consumer]]`")));
+        if self.has("outboxes") {
+            return Err(refusal(self.path, "has `[outboxes]`, which cannot be combined with `[[consumer]]`"));
         }
 
         if self.consumers().iter().any(|consumer| name_of(consumer) == Some(name)) {

@@ -30,7 +30,7 @@ pub(super) struct Consumer<'a> {
 }
 
 enum Kind<'a> {
-    /// A `[[consumer]]` or `[source]` of this configuration, which shows its routes and its mappings.
+    /// A `[[consumer]]` of this configuration, which shows its routes and its mappings.
     Configured { sources: &'a [SubscriptionSettings] },
     /// A program that uses the library. The database records the types that it has handlers for, but not its mapping.
     Rust { handled: Vec<HandledType> },

@@ -76,7 +76,6 @@ fn mistake_is_refused_with_its_key_and_reason() {
         ),
         (format!("schema = 'consumer_old'\n{one}"), "", "database.schema", "set `schema` in the `[[consumer]]`"),
         (one.clone(), "outboxes.schemas=tenant_*", "outboxes.schemas", "cannot be combined"),
-        (one.clone() + &consumer("c", ""), "source.name=b", "source.name", "cannot be combined"),
         (one.clone(), "capture.slot=app", "capture.slot", "needs a `[[route]]`"),
     ] {
         let problems = load(&text, &[], &Vec::from_iter(flag.split_whitespace())).unwrap_err();
@@ -86,30 +85,48 @@ fn mistake_is_refused_with_its_key_and_reason() {
 }
 
 #[test]
-fn names_of_a_source_file_address_the_only_consumer() {
-    let source = ("OUTBOX__SOURCE__URL", "nats://localhost?stream=OTHER&consumer=a");
-    let handler = ("OUTBOX__ROUTE__0__WEBHOOK__URL", "http://localhost/other");
-    let only = |env: &[(&str, &str)], flags: &[&str]| {
-        let [outbox] = load(&consumer("a", ""), env, flags).unwrap().outboxes.try_into().unwrap();
-        outbox
+fn source_outside_a_consumer_is_refused_with_its_replacement() {
+    let check = |result: Result<Settings, Vec<String>>, key: &str, replacement: &str| {
+        let [problem] = result.unwrap_err().try_into().unwrap();
+        assert!(problem.starts_with(&format!("{key} (")), "{problem}");
+        assert!(problem.contains(&format!("replaced by `[[consumer]]`; write `{replacement}`")), "{problem}");
+        assert!(!problem.contains("geheim"), "{problem}");
     };
-    let has_source = |outbox: &Outbox| outbox.consumer().unwrap().sources[0].description.contains("OTHER");
-    let has_handler = |outbox: &Outbox| outbox.routes[0].destinations[0].broker.read_text("url").unwrap() == handler.1;
-    assert!(has_source(&only(&[source], &[])));
-    assert!(has_handler(&only(&[handler], &[])));
-    assert_eq!(only(&[], &["route.max_attempts=4"]).routes[0].config.max_attempts, 4);
-    assert_eq!(only(&[], &["source.max_backlog=7"]).consumer().unwrap().max_backlog, 7);
-    assert_eq!(only(&[], &["source.name=b"]).name, "consumer_a");
-    assert_eq!(only(&[], &["database.schema=consumer_c", "source.name=b"]).name, "consumer_c");
+    let url = "nats://u:geheim@localhost?stream=A&consumer=a";
 
-    // A complete route is a publishing route, unless `source` shows which names are meant.
+    let whole = format!("schema = 'consumer_a'\n[source]\nname = 'a'\nurl = '{url}'\n[[route]]\n[route.discard]");
+    for text in [whole.as_str(), "[source]", "[[source]]", "[source.mapping]\nunordered = true"] {
+        check(load(text, &[], &[]), "source", "[[consumer.source]]");
+    }
+
+    for text in [String::new(), consumer("a", "")] {
+        for (variable, key, replacement) in [
+            ("OUTBOX__SOURCE__URL", "source.url", "OUTBOX__CONSUMER__0__SOURCE__0__URL"),
+            ("OUTBOX__SOURCE__NATS__STREAM", "source.nats.stream", "OUTBOX__CONSUMER__0__SOURCE__0__NATS__STREAM"),
+            ("OUTBOX__SOURCE__NAME", "source.name", "OUTBOX__CONSUMER__0__NAME"),
+        ] {
+            check(load(&text, &[(variable, url)], &[]), key, replacement);
+        }
+        check(load(&text, &[], &["source.max_backlog=7"]), "source.max_backlog", "consumer[0].max_backlog");
+        check(load(&text, &[], &[&format!("source.url={url}")]), "source.url", "consumer[0].source[0].url");
+    }
+}
+
+#[test]
+fn top_level_route_never_changes_a_consumer() {
+    let url = ("OUTBOX__ROUTE__0__WEBHOOK__URL", "http://localhost/other");
     let signing = ("OUTBOX__ROUTE__0__WEBHOOK__SIGNING", "none");
-    assert!(has_handler(&only(&[source, handler, signing], &[])));
-    let added = load(&consumer("a", ""), &[handler, signing], &[]).unwrap();
-    assert_eq!(added.outboxes.iter().map(has_handler).collect::<Vec<_>>(), [true, false]);
 
-    let publishing = format!("[[route]]\n[route.webhook]\n{WEBHOOK}{}", consumer("a", ""));
-    let both = load(&publishing, &[source, handler], &[]).unwrap();
-    assert_eq!(both.outboxes.iter().map(has_handler).collect::<Vec<_>>(), [true, false]);
-    assert!(has_source(&both.outboxes[1]));
+    let settings = load(&consumer("a", ""), &[url, signing], &[]).unwrap();
+    let urls: Vec<_> = settings.destinations().filter_map(|destination| destination.broker.read_text("url")).collect();
+    assert_eq!(urls, [url.1, "http://localhost/"]);
+    assert!(settings.has_main_outbox());
+
+    for (result, replacement) in [
+        (load(&consumer("a", ""), &[url], &[]), "`OUTBOX__CONSUMER__0__ROUTE__0__KEY`"),
+        (load(&consumer("a", ""), &[], &["route.max_attempts=4"]), "`consumer[0].route[0].KEY`"),
+    ] {
+        let problems = result.unwrap_err();
+        assert!(problems.iter().any(|problem| problem.ends_with(replacement)), "{problems:#?}");
+    }
 }

@@ -143,7 +143,9 @@ fn variable(name: &str) -> String {
     if !name.contains('.') {
         return name.to_owned();
     }
-    format!("OUTBOX__{}", name.replacen("route.", "route.0.", 1).replace('.', "__").to_uppercase())
+    let indexed =
+        name.replace("consumer.", "consumer.0.").replace("source.", "source.0.").replace("route.", "route.0.");
+    format!("OUTBOX__{}", indexed.replace('.', "__").to_uppercase())
 }
 
 /// Returns the variables that can carry the damaged text, each with its value.
@@ -194,7 +196,7 @@ fn outputs(world: &World, input: &Input, damage: Damage) -> Vec<(String, String)
         let checked = run("check --show");
         assert!(damage != Damage::None || checked.code == Some(0), "{input:?} is invalid as it is: {checked:?}");
         if checked.code == Some(0) {
-            if input.name.starts_with("source.") {
+            if input.name.starts_with("consumer.") {
                 run("migrate up");
             }
             for command in ["check --connect", "provision", "status"] {

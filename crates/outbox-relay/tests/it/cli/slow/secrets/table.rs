@@ -52,7 +52,7 @@ const SNS: &str = "route.sns.topic_arn=arn:aws:sns:eu-west-1:123456789012:t rout
 const PUBSUB: &str =
     "route.pubsub.project=my-project route.pubsub.topic=orders route.pubsub.endpoint_url=https://{mock}";
 const POSTGRES: &str = "route.stdout={} database.url=postgres://app@{mock}/app?sslmode=verify-full";
-const SOURCE: &str = "route.stdout={} source.name=billing database.schema=consumer_billing";
+const SOURCE: &str = "consumer.name=billing consumer.route.stdout={}";
 
 const DATABASE_URL: &str = "postgres://app:{token}@{mock}/app";
 /// The key in a file for certificates, as if both were saved together.
@@ -108,7 +108,7 @@ fn settings() -> Vec<Input> {
             "authorization={token}",
             "route.stdout={} OTEL_EXPORTER_OTLP_ENDPOINT=http://{mock}",
         ),
-        setting("source.url", "nats://app:{token}@{nats}?stream=S&consumer=c", SOURCE),
+        setting("consumer.source.url", "nats://app:{token}@{nats}?stream=S&consumer=c", SOURCE),
         setting("route.url", "redis://app:{token}@{mock}", ""),
         setting("route.rabbitmq.url", "amqp://app:{token}@{mock}/%2f", "route.rabbitmq.exchange=events"),
         setting("route.nats.url", "nats://app:{token}@{nats}", ""),
@@ -164,7 +164,7 @@ fn tls_files() -> Vec<Input> {
         ("route.kafka", KAFKA),
         ("route.redis", "route.redis.url=rediss://{mock}"),
         ("route.webhook", WEBHOOK),
-        ("source.kafka", &format!("{SOURCE} source.url=kafka://{{mock}}?topic=t&group=g&tls=true")),
+        ("consumer.source.kafka", &format!("{SOURCE} consumer.source.url=kafka://{{mock}}?topic=t&group=g&tls=true")),
     ] {
         inputs.extend([
             file(&format!("{table}.key_file"), "{key}", &format!("{others} {table}.cert_file=cert.pem")).key(),
