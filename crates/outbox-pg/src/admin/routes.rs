@@ -317,7 +317,7 @@ impl Member {
         // SQL has no unsigned types. Here and below, the numbers are never negative, so `unsigned_abs` only converts.
         let buckets = buckets.into_iter().map(i16::unsigned_abs).collect();
 
-        Ok(Self { route, name, version, supports_pause, condition, buckets, renewed, is_late, is_standby, report, id })
+        Ok(Self { route, name, version, condition, buckets, renewed, is_late, is_standby, report, id })
     }
 }
 

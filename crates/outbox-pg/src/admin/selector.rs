@@ -79,24 +79,15 @@ pub struct Selector {
     /// Matches any of these event ids.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub event_ids: Vec<EventId>,
-    /// Matches this aggregate type.
-    #[serde(skip_serializing_if = "Option::is_none")]
-    pub aggregate_type: Option<String>,
+    /// Matches any of these aggregate types.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    pub aggregate_types: Vec<String>,
     /// Matches this aggregate id.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub aggregate_id: Option<String>,
-    /// Matches this event type.
-    #[serde(skip_serializing_if = "Option::is_none")]
-    pub event_type: Option<String>,
-    /// Further accepted aggregate types: an event may have `aggregate_type` or any of these. They are a separate field
-    /// because turning `aggregate_type` into a list would break the API.
-    #[doc(hidden)]
+    /// Matches any of these event types.
     #[serde(skip_serializing_if = "Vec::is_empty")]
-    pub more_aggregate_types: Vec<String>,
-    /// Further accepted event types, in the same way.
-    #[doc(hidden)]
-    #[serde(skip_serializing_if = "Vec::is_empty")]
-    pub more_event_types: Vec<String>,
+    pub event_types: Vec<String>,
     /// Matches this error kind, such as `failed`.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub kind: Option<String>,
@@ -136,7 +127,7 @@ impl Selector {
     /// Filters by aggregate type.
     #[must_use]
     pub fn with_aggregate_type(mut self, name: impl Into<String>) -> Self {
-        self.aggregate_type = Some(name.into());
+        self.aggregate_types = vec![name.into()];
         self
     }
 
@@ -150,7 +141,7 @@ impl Selector {
     /// Filters by event type.
     #[must_use]
     pub fn with_event_type(mut self, name: impl Into<String>) -> Self {
-        self.event_type = Some(name.into());
+        self.event_types = vec![name.into()];
         self
     }
 
@@ -228,8 +219,8 @@ impl Selector {
     /// Binds $3 to $12, which `matches.sql` reads. A NULL matches every event.
     fn bind_filters(&self, arguments: &mut PgArguments) -> Result<(), BoxDynError> {
         let event_ids: Vec<Uuid> = self.event_ids.iter().map(|id| id.as_uuid()).collect();
-        let aggregate_types: Vec<&String> = self.aggregate_type.iter().chain(&self.more_aggregate_types).collect();
-        let event_types: Vec<&String> = self.event_type.iter().chain(&self.more_event_types).collect();
+        let aggregate_types: Vec<&String> = self.aggregate_types.iter().collect();
+        let event_types: Vec<&String> = self.event_types.iter().collect();
 
         arguments.add(null_if_empty(event_ids))?; // $3
         arguments.add(null_if_empty(aggregate_types))?; // $4

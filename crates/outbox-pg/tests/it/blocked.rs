@@ -109,7 +109,7 @@ async fn retry_resets_attempts_while_skip_creates_dead_letters_and_both_are_audi
     let audit = "SELECT concat_ws(' | ', replace(who, session_user, 'me'), os_user, action, filter, affected, reason) \
                    FROM outbox.audit ORDER BY id";
     let by_id = format!("me | blocked skip | {{\"event_ids\":[\"{}\"]}} | 1", ids[1]);
-    let by_type = "me | ewa | blocked retry | {\"aggregate_type\":\"odd\"} | 2 | mended";
+    let by_type = "me | ewa | blocked retry | {\"aggregate_types\":[\"odd\"]} | 2 | mended";
     assert_eq!(rows(&mut conn, audit).await, [by_type, &by_id], "an action without effect is not audited");
 }
 

@@ -177,8 +177,8 @@ mod tests {
         let local = LocalConfig { destinations: destinations.into(), ..LocalConfig::default() };
         let reached = |aggregate_type: Option<&str>, event_type: Option<&str>| {
             let filter = Filter {
-                aggregate_type: aggregate_type.map(str::to_owned),
-                event_type: event_type.map(str::to_owned),
+                aggregate_types: Vec::from_iter(aggregate_type.map(str::to_owned)),
+                event_types: Vec::from_iter(event_type.map(str::to_owned)),
                 ..Filter::default()
             };
             Audience::new(&routing, &local, &filter).destinations

@@ -104,12 +104,9 @@ impl Change {
     }
 
     /// Returns the faults of the filter, reason or actor that do not prevent the change.
-    pub(crate) fn warnings(&self, action: Action) -> Vec<String> {
+    pub(crate) fn warnings(&self) -> Vec<String> {
         let mut warnings = length_warnings(self.reason.as_deref(), self.actor.as_deref());
         warnings.extend(self.filter.warnings());
-        if action == Action::Discard && self.has_blank_reason() {
-            warnings.push("reason: is blank; give a reason for permanently deleting dead letters".to_owned());
-        }
         warnings
     }
 
@@ -155,22 +152,12 @@ impl Change {
             return Ok(());
         }
 
-        let is_given = self.reason.is_some();
-        match action {
-            // Existing scripts may pass a blank reason here, so `warnings` reports that instead.
-            Action::Discard => {
-                ensure(is_given, "reason", "is missing; give a reason for permanently deleting dead letters")
-            }
-            Action::DiscardEvents => {
-                let is_non_blank = is_given && !self.has_blank_reason();
-                ensure(is_non_blank, "reason", "is missing; give a reason for permanently deleting events")
-            }
-            _ => Ok(()),
-        }
-    }
-
-    /// Whether a reason is given, but has only whitespace.
-    fn has_blank_reason(&self) -> bool {
-        self.reason.as_ref().is_some_and(|reason| reason.trim().is_empty())
+        let deleted = match action {
+            Action::Discard => "dead letters",
+            Action::DiscardEvents => "events",
+            _ => return Ok(()),
+        };
+        let is_given = self.reason.as_ref().is_some_and(|reason| !reason.trim().is_empty());
+        ensure(is_given, "reason", &format!("is missing; give a reason for permanently deleting {deleted}"))
     }
 }

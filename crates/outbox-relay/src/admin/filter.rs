@@ -18,16 +18,13 @@ pub(crate) const ERROR_KINDS: [&str; 5] = ["failed", "rejected", "unconfirmed", 
 
 /// Selects the events that meet every condition.
 ///
-/// A condition on types accepts any of several types, but only the command line can give more than one. Like
-/// `Selector`, a filter keeps the first type in one field and the others in a `more_…` field.
+/// A condition on types accepts any of several types, but only the command line can give more than one.
 #[derive(Debug, Clone, Default)]
 pub(crate) struct Filter {
     pub(crate) event_ids: Vec<EventId>,
-    pub(crate) aggregate_type: Option<String>,
-    pub(crate) more_aggregate_types: Vec<String>,
+    pub(crate) aggregate_types: Vec<String>,
     pub(crate) aggregate_id: Option<String>,
-    pub(crate) event_type: Option<String>,
-    pub(crate) more_event_types: Vec<String>,
+    pub(crate) event_types: Vec<String>,
     /// The kind of the last error, which is one of [`ERROR_KINDS`].
     pub(crate) kind: Option<String>,
     /// The exact text of the last error.
@@ -54,23 +51,16 @@ pub(crate) struct Filter {
 
 impl Filter {
     pub(crate) fn aggregate_types(&self) -> Vec<&str> {
-        self.aggregate_type.iter().chain(&self.more_aggregate_types).map(String::as_str).collect()
+        self.aggregate_types.iter().map(String::as_str).collect()
     }
 
     pub(crate) fn event_types(&self) -> Vec<&str> {
-        self.event_type.iter().chain(&self.more_event_types).map(String::as_str).collect()
+        self.event_types.iter().map(String::as_str).collect()
     }
 
     /// Replaces the conditions on types. An empty list accepts all.
-    pub(crate) fn with_types(mut self, aggregate_types: Vec<String>, event_types: Vec<String>) -> Self {
-        let mut aggregate_types = aggregate_types.into_iter();
-        self.aggregate_type = aggregate_types.next();
-        self.more_aggregate_types = aggregate_types.collect();
-
-        let mut event_types = event_types.into_iter();
-        self.event_type = event_types.next();
-        self.more_event_types = event_types.collect();
-        self
+    pub(crate) fn with_types(self, aggregate_types: Vec<String>, event_types: Vec<String>) -> Self {
+        Self { aggregate_types, event_types, ..self }
     }
 
     /// Sets `all` if there are no conditions, so that a change accepts the filter either way.
@@ -82,11 +72,9 @@ impl Filter {
     pub(crate) fn has_conditions(&self) -> bool {
         let Self {
             event_ids,
-            aggregate_type,
-            more_aggregate_types,
+            aggregate_types,
             aggregate_id,
-            event_type,
-            more_event_types,
+            event_types,
             kind,
             error,
             error_pattern,
@@ -101,13 +89,12 @@ impl Filter {
         } = self;
 
         let by_id = !event_ids.is_empty() || short_id.is_some() || aggregate_id.is_some();
-        let by_aggregate_type = aggregate_type.is_some() || !more_aggregate_types.is_empty();
-        let by_event_type = event_type.is_some() || !more_event_types.is_empty();
+        let by_type = !aggregate_types.is_empty() || !event_types.is_empty();
         let by_error = kind.is_some() || error.is_some() || error_pattern.is_some();
         let by_route = route.is_some() || *unrouted;
         let by_time = since.is_some() || before.is_some() || created_before.is_some() || due_before.is_some();
 
-        by_id || by_aggregate_type || by_event_type || by_error || by_route || by_time
+        by_id || by_type || by_error || by_route || by_time
     }
 
     pub(crate) fn validate(&self) -> Result<()> {
@@ -167,11 +154,9 @@ impl Filter {
         let due_before = self.due_bound(now)?;
 
         let mut selector = Selector::default().with_event_ids(self.event_ids);
-        selector.aggregate_type = self.aggregate_type;
-        selector.more_aggregate_types = self.more_aggregate_types;
+        selector.aggregate_types = self.aggregate_types;
         selector.aggregate_id = self.aggregate_id;
-        selector.event_type = self.event_type;
-        selector.more_event_types = self.more_event_types;
+        selector.event_types = self.event_types;
         selector.kind = self.kind;
         selector.error = self.error;
         selector.error_pattern = self.error_pattern;

@@ -35,9 +35,6 @@ pub(crate) struct Status {
     pub(crate) owners: Vec<Owner>,
     /// The subscriptions from which running relays fill the outbox. Absent if there is none.
     #[serde(skip_serializing_if = "Vec::is_empty")]
-    pub(crate) sources: Vec<String>,
-    /// The state of each of the `sources`. Absent if there is none.
-    #[serde(skip_serializing_if = "Vec::is_empty")]
     pub(crate) subscriptions: Vec<Subscription>,
     /// The most urgent first. Empty if the outbox is healthy.
     #[schema(value_type = Vec<ProblemJson>)]
@@ -76,7 +73,6 @@ impl Status {
             dead_letters: counts.dead_letters.into(),
             unrouted,
             paused_routes,
-            sources: subscriptions.iter().map(|subscription| subscription.description.clone()).collect(),
             subscriptions,
             problems,
             capture: stored.capture,

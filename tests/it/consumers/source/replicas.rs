@@ -2,7 +2,6 @@
 
 use std::time::Duration;
 
-use outbox_core::Delivery;
 use outbox_fixtures::subscription::{Connected, Subscription};
 use outbox_testkit::proxy::{FaultProxy, Mode};
 use outbox_testkit::subscriber_suite::Subscription as _;
@@ -182,15 +181,8 @@ long_tests! {
     ordinary_operation_on_nats: ordinary_operation_raises_no_gap("nats", "&start_from_now=true");
     ordinary_operation_on_nats_with_a_filter: ordinary_operation_raises_no_gap("nats", "&filter_subject=NAME.*.placed");
     ordinary_operation_on_redis: ordinary_operation_raises_no_gap("redis", "&start_from_now=true");
-    upgrade_on_kafka: upgrade_from_a_release_without_positions_raises_no_gap("kafka");
-    upgrade_on_redis: upgrade_from_a_release_without_positions_raises_no_gap("redis");
     lasting_outage_on_kafka: replica_without_a_database_gives_up_its_share("kafka");
     lasting_outage_on_rabbitmq: replica_without_a_database_gives_up_its_share("rabbitmq");
-}
-
-#[tokio::test(flavor = "multi_thread")]
-async fn upgrade_on_nats() {
-    Box::pin(upgrade_from_a_release_without_positions_raises_no_gap("nats")).await;
 }
 
 #[tokio::test(flavor = "multi_thread")]

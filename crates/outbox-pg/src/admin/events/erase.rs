@@ -11,7 +11,7 @@ use serde::Serialize;
 use sqlx::{AssertSqlSafe, Connection as _, PgConnection, Postgres, Row as _, Transaction};
 use uuid::Uuid;
 
-use super::hold::{Deleted, UnawareRelay, hold_relays};
+use super::hold::{Deleted, UnawareRelay, hold_relays, or_any};
 use crate::SchemaName;
 use crate::admin::operator::{self, Operator, Selector};
 use crate::db::error::QueryError;
@@ -69,7 +69,7 @@ impl Copies {
     }
 }
 
-/// Deletes the events that match the selector's event IDs, aggregate type and aggregate ID. Each of these that is set
+/// Deletes the events that match the selector's event IDs, aggregate types and aggregate ID. Each of these that is set
 /// must match, and its other conditions are ignored. Events that have not been published are only counted, unless
 /// `deletes_unpublished` is set.
 ///
@@ -150,8 +150,11 @@ async fn erase_from_each_table(
 
         // Relays keep only undelivered events in memory. The hold lasts until this transaction ends.
         if deleted > 0 && state == State::Undelivered {
-            let types = by_type.keys().map(|event_type| (selector.aggregate_type.as_deref(), event_type.as_str()));
-            let unaware = hold_relays(&mut tx, schema, &Deleted::of_types(types), MAX_HOLD_WAIT).await?;
+            let mut types = Vec::new();
+            for aggregate_type in or_any(&selector.aggregate_types) {
+                types.extend(by_type.keys().map(|event_type| (aggregate_type, event_type.as_str())));
+            }
+            let unaware = hold_relays(&mut tx, schema, &Deleted::of_types(types.into_iter()), MAX_HOLD_WAIT).await?;
             erased.unaware_relays.extend(unaware);
         }
 
@@ -196,7 +199,7 @@ impl Operation {
         let event_ids: Vec<Uuid> = selector.event_ids.iter().map(|id| id.as_uuid()).collect();
         let rows = statement::query(AssertSqlSafe(self.sql(schema)))
             .bind(event_ids)
-            .bind(&selector.aggregate_type)
+            .bind(&selector.aggregate_types)
             .bind(&selector.aggregate_id)
             .fetch_all(tx)
             .await?;

@@ -44,14 +44,9 @@ impl<'a> Deleted<'a> {
 
     /// Any events that the selector matches.
     pub(super) fn matching(selector: &'a Selector) -> Self {
-        let or_any = |first: &'a Option<String>, more: &'a [String]| {
-            let names: Vec<_> = first.iter().chain(more).map(|name| Some(name.as_str())).collect();
-            if names.is_empty() { vec![None] } else { names }
-        };
-
         let mut types = BTreeSet::new();
-        for aggregate in or_any(&selector.aggregate_type, &selector.more_aggregate_types) {
-            for event in or_any(&selector.event_type, &selector.more_event_types) {
+        for aggregate in or_any(&selector.aggregate_types) {
+            for event in or_any(&selector.event_types) {
                 types.insert((aggregate, event));
             }
         }
@@ -91,6 +86,11 @@ impl<'a> Deleted<'a> {
         }
         names
     }
+}
+
+/// Returns the types of a selector's condition. `None` stands for any type.
+pub(super) fn or_any(names: &[String]) -> Vec<Option<&str>> {
+    if names.is_empty() { vec![None] } else { names.iter().map(|name| Some(name.as_str())).collect() }
 }
 
 /// Holds the relays that could have read a deleted event, and waits until each has noticed. Returns those that have

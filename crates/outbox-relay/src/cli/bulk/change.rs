@@ -158,7 +158,7 @@ pub(crate) async fn run_to_end(
     let dry_run = change.dry_run;
     let names_events = !change.filter.event_ids.is_empty();
     let rate = if dry_run { None } else { bulk.rate };
-    let warnings = change.warnings(action);
+    let warnings = change.warnings();
 
     let mut job = admin.start_job(action, change).await?;
     for warning in warnings.iter().chain(job.warnings()) {

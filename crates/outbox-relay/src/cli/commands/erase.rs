@@ -76,7 +76,8 @@ pub(crate) struct EraseArgs {
 pub(crate) async fn run(selection: &Selection<'_>, args: EraseArgs, output: Output) -> Result<(), CommandError> {
     let EraseArgs { aggregate_type, aggregate_id, event_ids, include_undelivered, dry_run, reason } = args;
     let event_ids = event_ids.into_iter().map(Into::into).collect();
-    let filter = Filter { event_ids, aggregate_type, aggregate_id, ..Filter::default() };
+    let filter =
+        Filter { event_ids, aggregate_types: Vec::from_iter(aggregate_type), aggregate_id, ..Filter::default() };
     let change = Change { filter, dry_run, reason, actor: os_user(), ..Change::default() };
     change.validate_erasure()?;
     for warning in change.filter.warnings() {

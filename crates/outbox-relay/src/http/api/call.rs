@@ -79,7 +79,7 @@ impl OutboxCall {
     }
 
     async fn run_one_batch(&self, action: Action, change: Change) -> Result<BatchResult, AdminError> {
-        let mut warnings = change.warnings(action);
+        let mut warnings = change.warnings();
 
         // Each step of a job is one batch.
         let mut job = self.admin().start_job(action, change).await?;

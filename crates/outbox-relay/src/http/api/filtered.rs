@@ -68,9 +68,9 @@ macro_rules! with_filter_fields {
             fn from(request: $name) -> Self {
                 Self {
                     event_ids: request.event_ids,
-                    aggregate_type: request.aggregate_type,
+                    aggregate_types: Vec::from_iter(request.aggregate_type),
                     aggregate_id: request.aggregate_id,
-                    event_type: request.event_type,
+                    event_types: Vec::from_iter(request.event_type),
                     kind: request.kind,
                     error: request.error,
                     error_pattern: request.error_pattern,
@@ -81,9 +81,7 @@ macro_rules! with_filter_fields {
                     all: request.all,
                     created_before: None,
                     due_before: None,
-                    // Only the command line or the console sets these.
-                    more_aggregate_types: Vec::new(),
-                    more_event_types: Vec::new(),
+                    // Only the command line or the console sets this.
                     short_id: None,
                 }
             }

@@ -15,7 +15,7 @@ fn query_values_are_converted_and_bounded() {
     let id = "00000000-0000-4000-8000-000000000001";
     let (filter, page) =
         list(&format!("event_type=a+b&aggregate_id=7&all=false&limit=5&event_ids={id}&event_ids={id}")).unwrap();
-    assert_eq!((filter.event_type.as_deref(), filter.aggregate_id.as_deref()), (Some("a b"), Some("7")));
+    assert_eq!((filter.event_types(), filter.aggregate_id.as_deref()), (vec!["a b"], Some("7")));
     assert_eq!((filter.event_ids, page.limit), (vec![id.parse().unwrap(); 2], 5));
     for (query, expected) in [
         ("kind=%zz", "query: invalid percent-encoded UTF-8; "),

@@ -73,6 +73,7 @@ fn conditions(filter: &str) -> Markup {
 fn unquoted(value: Value) -> String {
     match value {
         Value::String(text) => text,
+        Value::Array(items) => items.into_iter().map(unquoted).collect::<Vec<_>>().join(", "),
         other => other.to_string(),
     }
 }

@@ -58,9 +58,8 @@ async fn add_consumer_problems(status: &mut Status, outbox: &Outbox) {
     let subject = Some(Arc::new(for_admin::subject(outbox)));
 
     if let Some(refusal) = Box::pin(refusal(outbox)).await {
-        // Another consumer owns the schema. The sources and subscriptions in the status are that consumer's, and the
+        // Another consumer owns the schema. The subscriptions in the status are that consumer's, and the
         // problem does not concern them.
-        status.sources.clear();
         status.subscriptions.clear();
         status.problems.insert(0, Problem { subject: subject.clone(), ..Problem::new(Code::IntakeFailing, refusal) });
     }

@@ -8,7 +8,7 @@ use crate::cli::database::migrated;
 use crate::cli::running::Running;
 
 #[test]
-fn blank_and_long_reasons_are_accepted_with_a_warning() {
+fn blank_reason_is_refused_and_a_long_one_is_accepted_with_a_warning() {
     let db = migrated("cli_reasons");
     let directory = tempfile::tempdir().unwrap();
     let env = [
@@ -16,14 +16,18 @@ fn blank_and_long_reasons_are_accepted_with_a_warning() {
         ("OUTBOX__ROUTE__0__NAME", "orders"),
         ("OUTBOX__ROUTE__0__STDOUT", "{}"),
     ];
-    let stderr = |command: &str, reason: &str| {
+    let run = |command: &str, reason: &str| {
         let args: Vec<&str> = command.split(' ').chain(["--reason", reason]).collect();
-        let finished = relay(directory.path(), &args, &env, "");
+        relay(directory.path(), &args, &env, "")
+    };
+    let stderr = |command: &str, reason: &str| {
+        let finished = run(command, reason);
         assert_eq!(finished.code, Some(0), "{command}: {finished:?}");
         finished.stderr
     };
     for (command, blank) in [("dead-letters discard --all", ""), ("purge --dead-letters --before 1d", " ")] {
-        assert!(stderr(command, blank).contains("warning: reason: is blank"), "{command}");
+        let refused = run(command, blank);
+        assert!(refused.code == Some(2) && refused.stderr.contains("give a reason"), "{command}: {refused:?}");
     }
     assert!(!stderr("dead-letters discard --all", &"ä".repeat(500)).contains("warning: reason"));
     let longest = "x".repeat(100_000);
@@ -35,8 +39,8 @@ fn blank_and_long_reasons_are_accepted_with_a_warning() {
 
     let running = Running::start(directory.path(), &env);
     let api = Client::new(running.log_with("admin")["admin"].as_str().unwrap(), "Host: localhost\r\n");
-    let blank = api.post("/dead-letters/discard", r#"{"all": true, "reason": ""}"#);
-    assert!(blank["warnings"][0].as_str().unwrap().starts_with("reason: is blank"), "{blank}");
+    let blank = api.expect(400, "POST", "/dead-letters/discard", r#"{"all": true, "reason": ""}"#);
+    assert!(blank.to_string().contains("give a reason"), "{blank}");
     let long = "ä".repeat(501);
     let expected = ["reason", "actor"].map(|field| format!("{field}: has 501 characters; at most 500 are recommended"));
     for (path, body) in [
