@@ -368,14 +368,6 @@ groups:
           summary: "{{ with $labels.outbox }}{{ . }}: {{ end }}Route {{ $labels.route }}: p95 batch duration is {{ $value | humanizeDuration }}"
           description: Compare outbox_publish_duration_seconds (broker) with outbox_read_duration_seconds (database).
 
-      - alert: OutboxBlockedAggregates
-        expr: max by (job, outbox) (outbox_blocked_aggregates) > 0
-        labels: { severity: warning }
-        annotations:
-          runbook: docs/operations/OutboxBlockedAggregates.md
-          summary: "{{ with $labels.outbox }}{{ . }}: {{ end }}{{ $value }} aggregates are blocked"
-          description: A failed event holds up the later events of its aggregate. `outbox-relay blocked list{{ with $labels.outbox }} --outbox {{ . }}{{ end }}` shows its error, and whether it is retried automatically.
-
       - alert: OutboxLookBackMissed
         # Not increase(): it needs two samples, and a single missed event already indicates a bug.
         expr: sum by (job, outbox, route) (outbox_late_events_total{found_by="full_sweep"}) > 0
@@ -476,12 +468,3 @@ groups:
           runbook: docs/operations/OutboxQueueStranded.md
           summary: "{{ with $labels.outbox }}{{ . }}: {{ end }}A removed outbox or destination still has events"
           description: Nothing delivers or expires them. `outbox-relay status` names a destination's queue, and the console an outbox.
-
-      - alert: OutboxDiscoveryFailing
-        expr: min by (job) (outbox_discovery_up) == 0
-        for: 5m
-        labels: { severity: warning }
-        annotations:
-          runbook: docs/operations/OutboxDiscoveryFailing.md
-          summary: Outbox discovery is failing
-          description: Known outboxes are still served, but new ones are missed. See /readyz for the error.

@@ -31,7 +31,7 @@ tests:
       - { eval_time: 20m, alertname: OutboxBatchSlow }
       - { eval_time: 20m, alertname: OutboxBreakerOpen }
       - { eval_time: 20m, alertname: OutboxTopicsPaused }
-      - { eval_time: 20m, alertname: OutboxBlockedAggregates }
+      - { eval_time: 20m, alertname: OutboxBlocked }
       - { eval_time: 20m, alertname: OutboxLookBackMissed }
       - { eval_time: 20m, alertname: OutboxUnrouted }
       - { eval_time: 20m, alertname: OutboxListenerDown }
@@ -76,7 +76,6 @@ tests:
         eval_time: 25m
         exp_samples:
           - { labels: '{alertname="OutboxBlocked",outbox="consumer_billing"}', value: 1 }
-          - { labels: '{alertname="OutboxBlockedAggregates",outbox="consumer_billing"}', value: 1 }
           - { labels: '{alertname="OutboxPendingHigh",outbox="consumer_mail"}', value: 1 }
 
   - name: everything that should wake somebody
@@ -109,7 +108,6 @@ tests:
           - { labels: '{alertname="OutboxBatchSlow"}', value: 1 }
           - { labels: '{alertname="OutboxBreakerOpen"}', value: 1 }
           - { labels: '{alertname="OutboxTopicsPaused"}', value: 1 }
-          - { labels: '{alertname="OutboxBlockedAggregates"}', value: 1 }
           - { labels: '{alertname="OutboxLookBackMissed"}', value: 1 }
           - { labels: '{alertname="OutboxUnrouted"}', value: 1 }
           - { labels: '{alertname="OutboxListenerDown"}', value: 1 }
@@ -156,18 +154,14 @@ tests:
   - name: many outboxes alert on lasting failures only
     interval: 15s
     input_series:
-      - { series: 'outbox_discovery_up{job="healthy",instance="a",route="*"}', values: '1x80' }
       - { series: 'outbox_named_failing{job="healthy",instance="a",route="*",outbox="new"}', values: '_x38 1x4' }
       - { series: 'outbox_named_failing{job="tenant",instance="a",route="*",outbox="acme"}', values: '1x80' }
       - { series: 'outbox_named_failing{job="tenant",instance="b",route="*",outbox="acme"}', values: '1x80' }
-      - { series: 'outbox_discovery_up{job="source",instance="a",route="*"}', values: '1x80' }
-      - { series: 'outbox_discovery_up{job="source",instance="b",route="*"}', values: '0x80' }
     promql_expr_test:
       - expr: count by (alertname, job) (ALERTS{alertstate="firing"})
         eval_time: 10m
         exp_samples:
           - { labels: '{alertname="OutboxFailing",job="tenant"}', value: 1 }
-          - { labels: '{alertname="OutboxDiscoveryFailing",job="source"}', value: 1 }
 
   - name: a publication of history partitions alerts once per deployment
     interval: 15s
