@@ -7,14 +7,12 @@ use super::Finding;
 /// The manual's source directory, which also contains mdBook's `SUMMARY.md`.
 const PAGES: &str = "docs/";
 const CONTENTS: &str = "docs/SUMMARY.md";
-/// Only forwards the links of earlier releases, so the contents leave it out.
-const STUB: &str = "docs/test-map.md";
 
 pub(super) fn check(files: &[(&str, String)], findings: &mut Vec<Finding>) {
     let contents = files.iter().find(|(path, _)| *path == CONTENTS).map_or("", |(_, text)| text);
     let links = contents.split("](").skip(1).filter_map(|rest| rest.split(')').next());
     let listed: BTreeSet<String> = links.map(|link| format!("{PAGES}{link}")).collect();
-    let is_page = |path: &&str| path.starts_with(PAGES) && path.ends_with(".md") && *path != CONTENTS && *path != STUB;
+    let is_page = |path: &&str| path.starts_with(PAGES) && path.ends_with(".md") && *path != CONTENTS;
     let pages: BTreeSet<&str> = files.iter().map(|(path, _)| *path).filter(is_page).collect();
     for page in pages.iter().filter(|page| !listed.contains(**page)) {
         findings.push(Finding::new(*page, format!("{CONTENTS} does not list it"), "add it to the relevant section"));
@@ -35,7 +33,7 @@ mod tests {
     #[test]
     fn reports_unlisted_pages_and_dangling_entries() {
         let found = |contents: &str| {
-            let files = [CONTENTS, "docs/a.md", "docs/b/c.md", "docs/b/d.json", "README.md", STUB];
+            let files = [CONTENTS, "docs/a.md", "docs/b/c.md", "docs/b/d.json", "README.md"];
             let files = files.map(|path| (path, if path == CONTENTS { contents.to_owned() } else { String::new() }));
             let mut findings = Vec::new();
             check(&files, &mut findings);
