@@ -60,6 +60,12 @@ fn rules() -> Vec<Rule> {
         },
         Rule {
             package: "outbox-relay",
+            features: vec!["--features", "cli"],
+            forbidden: vec!["opentelemetry*", "prost"],
+            remedy: "only span export needs OpenTelemetry: put the dependency behind `traces`",
+        },
+        Rule {
+            package: "outbox-relay",
             features: vec!["--all-features"],
             forbidden: ALWAYS_FORBIDDEN.to_vec(),
             remedy: "the relay must have no crypto provider but `ring`, no system library and no test code: find the \
