@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 use std::net::{Ipv4Addr, SocketAddr};
 use std::sync::{Arc, Mutex};
-use std::time::{SystemTime, UNIX_EPOCH};
+use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
 
 use bytes::Bytes;
 use hyper::Request;
@@ -200,6 +200,110 @@ async fn buffered_spans_are_exported_over_tls_once_the_collector_starts() {
     until("the recovery is logged", || async { relay.logged("trace export has recovered") == 1 }).await;
     assert_eq!((relay.logged(away), relay.logged("geheim")), (1, 0));
     assert_eq!(relay.stop().await, Some(0));
+}
+
+/// Starts a collector that gives the replies in order, and then accepts everything. Returns its address, and each
+/// request with its time of arrival.
+async fn scripted(replies: Vec<Reply>, server: &mut JoinSet<()>) -> (SocketAddr, Arc<Mutex<Vec<Arrival>>>) {
+    let listener = TcpListener::bind((Ipv4Addr::LOCALHOST, 0)).await.unwrap();
+    let address = listener.local_addr().unwrap();
+    let arrivals = Arc::<Mutex<Vec<Arrival>>>::default();
+    let into = Arc::clone(&arrivals);
+
+    server.spawn(serve(listener, None, Options::default(), move |request| {
+        let mut arrivals = into.lock().unwrap();
+        let reply = replies.get(arrivals.len()).cloned();
+        arrivals.push(Arrival { at: Instant::now(), request });
+        reply.unwrap_or_else(|| Reply::status(200))
+    }));
+    (address, arrivals)
+}
+
+struct Arrival {
+    at: Instant,
+    request: Request<Bytes>,
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn throttled_batch_is_sent_again_after_retry_after() {
+    let db = Database::shared("traces_throttled");
+    let mut server = JoinSet::new();
+    // Without the header, the first retry would follow after 1 s.
+    let (address, arrivals) = scripted(vec![Reply::with(429, "retry-after", "3")], &mut server).await;
+    let relay = with_collector(RelayConfig::new(&db.url()), address).with("route.0.stdout", "{}").start().await;
+
+    insert(&db, 0..1, &sampled());
+    until("the recovery is logged", async || relay.logged("trace export has recovered") == 1).await;
+    assert_eq!(relay.logged("the collector returned 429"), 1);
+    assert_eq!(relay.stop().await, Some(0));
+
+    let arrivals = arrivals.lock().unwrap();
+    assert_eq!(arrivals[0].request.body(), arrivals[1].request.body());
+    assert!(arrivals[1].at - arrivals[0].at >= Duration::from_secs(3));
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn rejected_batch_is_dropped_and_logged_without_the_response() {
+    let db = Database::shared("traces_rejected");
+    let mut server = JoinSet::new();
+    let (address, arrivals) = scripted(vec![Reply::text(401, "unknown token geheim")], &mut server).await;
+    let config = with_collector(RelayConfig::new(&db.url()), address).with("log.level", "trace");
+    let relay = config.with("route.0.stdout", "{}").start().await;
+
+    insert(&db, 0..1, &sampled());
+    until("the failure is logged", async || relay.logged("the collector returned 401") == 1).await;
+    insert(&db, 1..2, &sampled());
+    until("the recovery is logged", async || relay.logged("trace export has recovered") == 1).await;
+    assert_eq!(relay.logged("geheim"), 0);
+    assert_eq!(relay.stop().await, Some(0));
+
+    let arrivals = arrivals.lock().unwrap();
+    assert_ne!(arrivals[0].request.body(), arrivals[1].request.body());
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn ignored_header_variable_is_not_sent() {
+    let db = Database::shared("traces_headers");
+    let mut server = JoinSet::new();
+    let (address, arrivals) = scripted(Vec::new(), &mut server).await;
+    let config = RelayConfig::new(&db.url()).with("traces.endpoint", &format!("http://{address}"));
+    let variables = [("OTEL_EXPORTER_OTLP_HEADERS", "authorization=geheim,malformed")];
+    let relay = config.with("route.0.stdout", "{}").start_with(&variables).await;
+
+    insert(&db, 0..1, &sampled());
+    until("the span arrives", async || !arrivals.lock().unwrap().is_empty()).await;
+    assert_eq!(relay.logged("OTEL_EXPORTER_OTLP_HEADERS is ignored"), 1);
+    assert_eq!(relay.stop().await, Some(0));
+    assert!(!arrivals.lock().unwrap()[0].request.headers().contains_key("authorization"));
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn certificate_variable_replaces_the_system_ca_certificates() {
+    let dir = tempfile::tempdir().unwrap();
+    let authority = Authority::new();
+    let right = dir.path().join("right.pem").to_str().unwrap().to_owned();
+    let wrong = dir.path().join("wrong.pem").to_str().unwrap().to_owned();
+    std::fs::write(&right, authority.pem()).unwrap();
+    std::fs::write(&wrong, Authority::new().pem()).unwrap();
+    let identity = authority.issue("127.0.0.1", Validity::Valid);
+    let collector = Collector::at((Ipv4Addr::LOCALHOST, 0).into(), Some(acceptor(&identity, None))).await;
+
+    for (system, variable, is_trusted) in [(&right, &wrong, false), (&wrong, &right, true)] {
+        let db = Database::shared(if is_trusted { "traces_trusted" } else { "traces_untrusted" });
+        let config = with_collector(RelayConfig::new(&db.url()), collector.address).with("route.0.stdout", "{}");
+        let config = config.with("traces.endpoint", &format!("https://{}", collector.address));
+        let variables = [("SSL_CERT_FILE", system.as_str()), ("OTEL_EXPORTER_OTLP_CERTIFICATE", variable.as_str())];
+        let relay = config.start_with(&variables).await;
+
+        insert(&db, 0..1, &sampled());
+        if is_trusted {
+            until("the span arrives", async || !collector.spans().is_empty()).await;
+        } else {
+            until("the certificate is refused", async || relay.logged("invalid peer certificate") == 1).await;
+        }
+        assert_eq!(relay.stop().await, Some(0));
+        assert_eq!(collector.spans().is_empty(), !is_trusted);
+    }
 }
 
 #[tokio::test(flavor = "multi_thread")]

@@ -2,10 +2,15 @@
 
 use std::collections::BTreeMap;
 use std::fmt;
+use std::io;
 use std::net::IpAddr;
+use std::path::PathBuf;
 
 use hyper::Uri;
 use hyper::header::{AUTHORIZATION, HeaderMap, HeaderName, HeaderValue};
+use opentelemetry::KeyValue;
+use opentelemetry_sdk::Resource;
+use outbox_tls::rustls::RootCertStore;
 
 use crate::{ConfigError, Errors};
 
@@ -32,6 +37,9 @@ pub struct TracesConfig {
     /// Supplies a rotated value of `authorization` for each request. Used only if `authorization` is set. Default
     /// `None`.
     pub authorization_source: Option<outbox_core::SecretSource>,
+    /// A PEM file with the only CA certificates to trust for an `https://` endpoint. It is read once. Default: the
+    /// system's CA certificates.
+    pub ca_file: Option<PathBuf>,
     /// The attribute `service.name` of all spans. Default `outbox-relay`.
     pub service_name: String,
     /// Additional request headers, treated as secrets. The `authorization` field overrides a header of that name here.
@@ -49,6 +57,7 @@ impl TracesConfig {
             exact_endpoint: false,
             authorization: None,
             authorization_source: None,
+            ca_file: None,
             service_name: env!("CARGO_PKG_NAME").to_owned(),
             headers: Vec::new(),
             resource_attributes: BTreeMap::new(),
@@ -59,6 +68,13 @@ impl TracesConfig {
     #[must_use]
     pub fn with_authorization(mut self, value: impl Into<String>) -> Self {
         self.authorization = Some(value.into());
+        self
+    }
+
+    /// Trusts only the CA certificates in a PEM file.
+    #[must_use]
+    pub fn with_ca_file(mut self, file: impl Into<PathBuf>) -> Self {
+        self.ca_file = Some(file.into());
         self
     }
 
@@ -94,11 +110,13 @@ impl TracesConfig {
     }
 
     /// Returns the OpenTelemetry resource attributes, which describe this process in every export request.
-    pub(super) fn resource(&self) -> BTreeMap<String, String> {
-        let mut resource = self.resource_attributes.clone();
-        resource.insert("service.name".to_owned(), self.service_name.clone());
-        resource.entry("service.version".to_owned()).or_insert_with(|| env!("CARGO_PKG_VERSION").to_owned());
-        resource
+    pub(super) fn resource(&self) -> Resource {
+        let attributes = self.resource_attributes.clone().into_iter().map(|(key, value)| KeyValue::new(key, value));
+        Resource::builder_empty()
+            .with_attribute(KeyValue::new("service.version", env!("CARGO_PKG_VERSION")))
+            .with_attributes(attributes)
+            .with_service_name(self.service_name.clone())
+            .build()
     }
 
     /// Validates the settings, and returns where and how to send requests. It continues after an invalid setting, so
@@ -138,10 +156,26 @@ impl TracesConfig {
             errors.push(ConfigError::new("headers", format!("`authorization` {EXPOSED}")));
         }
 
-        match uri {
-            Some(uri) if errors.is_empty() => Ok(Target { uri, authorization, headers }),
-            _ => Err(errors),
+        let Some(uri) = uri else { return Err(errors) };
+        let roots = self.roots(&uri).unwrap_or_else(|error| {
+            errors.push(ConfigError::new("ca_file", error.to_string()));
+            None
+        });
+
+        if !errors.is_empty() {
+            return Err(errors);
         }
+        Ok(Target { uri, roots, authorization, authorization_source: self.authorization_source.clone(), headers })
+    }
+
+    fn roots(&self, uri: &Uri) -> io::Result<Option<RootCertStore>> {
+        // The connector needs a TLS configuration even for plain HTTP, where it needs no CA certificates.
+        if uri.scheme_str() != Some("https") {
+            return Ok(Some(RootCertStore::empty()));
+        }
+
+        let Some(file) = &self.ca_file else { return Ok(None) };
+        outbox_tls::ca_certificates(file, &outbox_tls::read(file)?).map(Some)
     }
 
     fn uri(&self) -> Result<Uri, &'static str> {
@@ -154,7 +188,10 @@ impl TracesConfig {
 #[derive(Debug)]
 pub(super) struct Target {
     pub(super) uri: Uri,
+    /// The CA certificates to trust, or `None` for the system's.
+    pub(super) roots: Option<RootCertStore>,
     pub(super) authorization: Option<HeaderValue>,
+    pub(super) authorization_source: Option<outbox_core::SecretSource>,
     pub(super) headers: HeaderMap,
 }
 
@@ -298,6 +335,13 @@ mod tests {
         let two_lines = TracesConfig::new("http://localhost").with_authorization("geheim\nx: y");
         assert!(!format!("{:?}", two_lines.validate()).contains("geheim"));
         assert_eq!(invalid(&two_lines), ["authorization"]);
+    }
+
+    #[test]
+    fn ca_file_is_read_only_for_https() {
+        let with = |endpoint: &str| TracesConfig::new(endpoint).with_ca_file("missing.pem");
+        assert_eq!(invalid(&with("https://traces.example.com")), ["ca_file"]);
+        assert_eq!(invalid(&with("http://traces.example.com")), Vec::<&str>::new());
     }
 
     #[test]

@@ -1,9 +1,12 @@
 //! Parses the W3C Trace Context `traceparent` header. Pure.
+//!
+//! The SDK's propagator is not used: it accepts truncated IDs, and allocates even for events that are not sampled.
 
+use opentelemetry::trace::{SpanId, TraceId};
 use outbox_core::Envelope;
 
 /// The version that the specification forbids.
-const INVALID_VERSION: u8 = 0xff;
+const INVALID_VERSION: &str = "ff";
 
 const SAMPLED_FLAG: u8 = 1;
 
@@ -11,9 +14,9 @@ const SAMPLED_FLAG: u8 = 1;
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) struct Context {
     /// The ID of the trace.
-    pub(super) trace: [u8; 16],
+    pub(super) trace: TraceId,
     /// The ID of the span.
-    pub(super) parent: [u8; 8],
+    pub(super) parent: SpanId,
 }
 
 impl Context {
@@ -26,19 +29,18 @@ impl Context {
     /// if its *sampled* flag is not set, which means that the application is not recording this trace.
     fn parse_sampled(text: &str) -> Option<Self> {
         let mut fields = text.split('-');
-        let [version] = decode_hex(fields.next()?)?;
-        let trace = decode_hex::<16>(fields.next()?)?;
-        let parent = decode_hex::<8>(fields.next()?)?;
-        let [flags] = decode_hex(fields.next()?)?;
+        let version = hex_field(fields.next()?, 2)?;
+        let trace = TraceId::from_hex(hex_field(fields.next()?, 32)?).ok()?;
+        let parent = SpanId::from_hex(hex_field(fields.next()?, 16)?).ok()?;
+        let flags = u8::from_str_radix(hex_field(fields.next()?, 2)?, 16).ok()?;
         let has_more_fields = fields.next().is_some();
 
         // Only versions above 0 may append more fields.
-        if version == INVALID_VERSION || (version == 0 && has_more_fields) {
+        if version == INVALID_VERSION || (version == "00" && has_more_fields) {
             return None;
         }
 
-        // An ID of all zeros is invalid.
-        if trace == [0; 16] || parent == [0; 8] {
+        if trace == TraceId::INVALID || parent == SpanId::INVALID {
             return None;
         }
 
@@ -47,26 +49,10 @@ impl Context {
     }
 }
 
-/// Decodes exactly `N` bytes from lowercase hexadecimal.
-fn decode_hex<const N: usize>(text: &str) -> Option<[u8; N]> {
-    if text.len() != 2 * N {
-        return None;
-    }
-
-    let (pairs, _) = text.as_bytes().as_chunks::<2>();
-    let mut bytes = [0; N];
-    for (byte, [high, low]) in bytes.iter_mut().zip(pairs) {
-        *byte = (hex_digit(*high)? << 4) | hex_digit(*low)?;
-    }
-    Some(bytes)
-}
-
-const fn hex_digit(digit: u8) -> Option<u8> {
-    match digit {
-        b'0'..=b'9' => Some(digit - b'0'),
-        b'a'..=b'f' => Some(digit - b'a' + 10),
-        _ => None,
-    }
+/// Returns `text` if it has exactly that many lowercase hexadecimal digits.
+fn hex_field(text: &str, digits: usize) -> Option<&str> {
+    let is_hex = text.bytes().all(|digit| matches!(digit, b'0'..=b'9' | b'a'..=b'f'));
+    (is_hex && text.len() == digits).then_some(text)
 }
 
 #[cfg(test)]
@@ -78,8 +64,8 @@ mod tests {
     #[test]
     fn only_valid_sampled_traceparent_is_accepted() {
         let valid = Context {
-            trace: [0x0a, 0xf7, 0x65, 0x19, 0x16, 0xcd, 0x43, 0xdd, 0x84, 0x48, 0xeb, 0x21, 0x1c, 0x80, 0x31, 0x9c],
-            parent: [0xb7, 0xad, 0x6b, 0x71, 0x69, 0x20, 0x33, 0x31],
+            trace: TraceId::from(0x0af7_6519_16cd_43dd_8448_eb21_1c80_319c_u128),
+            parent: SpanId::from(0xb7ad_6b71_6920_3331_u64),
         };
         let check = |text: &str, is_sampled: bool| {
             assert_eq!(Context::parse_sampled(text), is_sampled.then_some(valid), "{text:?}");

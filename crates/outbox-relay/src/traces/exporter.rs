@@ -1,24 +1,22 @@
-//! The background task that sends spans to the OpenTelemetry collector in batches.
+//! Connects OpenTelemetry's batch processor to its OTLP exporter.
 //!
-//! Publishers put spans into a bounded queue through a [`SpanSender`], and the [`Exporter`] takes them out. A full
-//! queue drops new spans, so a slow collector never blocks a publisher. Spans that the queue drops or the collector
-//! rejects are *lost*. They are counted, and the count is logged after a later export has succeeded.
+//! A full queue drops new spans, so a slow collector never blocks a publisher. Spans that the queue drops or the
+//! collector rejects are *lost*. They are counted, and the count is logged after a later export has succeeded.
 
-use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
 use std::time::Duration;
 
-use bytes::Bytes;
-use outbox_core::Backoff;
-use prost::Message as _;
-use tokio::sync::mpsc;
-use tokio::time::{Instant, sleep, timeout};
+use opentelemetry_otlp::{Protocol, RetryPolicy, WithExportConfig as _, WithHttpConfig as _};
+use opentelemetry_sdk::error::OTelSdkResult;
+use opentelemetry_sdk::trace::{BatchConfigBuilder, BatchSpanProcessor, SpanData, SpanExporter, SpanProcessor as _};
+use tokio::runtime::Handle;
+use tokio::sync::Semaphore;
 use tokio_util::sync::CancellationToken;
 
-use super::collector::{Collector, ExportError};
-use super::outage::{Outage, ToLog};
-use super::span::{SpanData, export_request};
+use super::collector::Collector;
+use super::config::TracesConfig;
+use crate::ConfigError;
 
 /// Queue capacity in spans: a few MB, or several seconds of output from a fast relay.
 const QUEUE_CAPACITY: usize = 8192;
@@ -29,174 +27,104 @@ const MAX_BATCH: usize = 512;
 /// How long a partial batch waits for more spans.
 const LINGER: Duration = Duration::from_secs(1);
 
-const RETRY_BACKOFF: Backoff = Backoff::new(Duration::from_secs(1), Duration::from_secs(30));
-
-/// Drains the span queue and sends batches to the collector.
+/// The spans that wait for export.
 #[derive(Debug)]
-pub(super) struct Exporter {
-    queue: mpsc::Receiver<SpanData>,
-    /// The same counter as in [`SpanSender`].
+pub(super) struct SpanQueue {
+    processor: BatchSpanProcessor,
+    /// The free places in the processor's queue. The processor does not report the spans that it drops.
+    room: Arc<Semaphore>,
     lost: Arc<AtomicU64>,
-    collector: Collector,
-    /// The attributes that describe this process in every request, such as `service.name`.
-    resource: BTreeMap<String, String>,
-    outage: Outage,
+    stop: CancellationToken,
 }
 
-impl Exporter {
-    /// Returns the exporter, and the handle through which publishers queue spans for it.
-    pub(super) fn new(collector: Collector, resource: BTreeMap<String, String>) -> (SpanSender, Self) {
-        let (spans, queue) = SpanSender::new();
-        let lost = Arc::clone(&spans.lost);
-        (spans, Self { queue, lost, collector, resource, outage: Outage::default() })
+impl SpanQueue {
+    /// Starts the export to a collector. A batch is retried until the collector accepts or rejects it.
+    pub(super) fn start(config: &TracesConfig) -> Result<Self, Vec<ConfigError>> {
+        let target = config.target()?;
+        let endpoint = target.uri.to_string();
+        let lost = Arc::default();
+        let collector = Collector::new(target, Arc::clone(&lost))
+            .map_err(|error| vec![ConfigError::new("endpoint", error.to_string())])?;
+
+        let retries = RetryPolicy::recommended()
+            .with_max_retries(usize::MAX)
+            .with_initial_delay(Duration::from_secs(1))
+            .with_max_delay(Duration::from_secs(30));
+        let mut exporter = opentelemetry_otlp::SpanExporter::builder()
+            .with_http()
+            .with_protocol(Protocol::HttpBinary)
+            .with_endpoint(endpoint)
+            .with_http_client(collector)
+            .with_retry_policy(retries)
+            // This limits all attempts together. The client limits each one.
+            .with_timeout(Duration::MAX)
+            .build()
+            .map_err(|error| vec![ConfigError::new("endpoint", error.to_string())])?;
+        exporter.set_resource(&config.resource());
+
+        Ok(Self::new(exporter, lost))
     }
 
-    /// Exports spans until `stop` is cancelled or all publishers are dropped, then flushes the queue.
-    pub(super) async fn run(mut self, stop: CancellationToken) {
-        let mut batch = Vec::new();
-        loop {
-            let Some(queue_state) = stop.run_until_cancelled(fill(&mut self.queue, &mut batch)).await else { break };
-            if queue_state == QueueState::Closed {
-                break;
-            }
+    pub(super) fn new(exporter: impl SpanExporter + 'static, lost: Arc<AtomicU64>) -> Self {
+        let room = Arc::new(Semaphore::new(QUEUE_CAPACITY));
+        let stop = CancellationToken::new();
+        let exporter = OnRuntime {
+            exporter: Arc::new(exporter),
+            runtime: Handle::current(),
+            room: Arc::clone(&room),
+            lost: Arc::clone(&lost),
+            stop: stop.clone(),
+        };
 
-            // If `stop` interrupts the delivery, the next iteration ends the loop.
-            self.deliver(&mut batch, &stop).await;
-        }
-
-        self.flush(&mut batch, &stop).await;
-    }
-
-    /// Closes the queue, and sends `batch` and the spans that are still queued. Once `stop` is cancelled, nothing is
-    /// retried, so the first retryable failure ends the flush.
-    async fn flush(&mut self, batch: &mut Vec<SpanData>, stop: &CancellationToken) {
-        self.queue.close();
-
-        loop {
-            // This never waits: the queue is closed, and with no room the call returns at once.
-            let room = MAX_BATCH.saturating_sub(batch.len());
-            self.queue.recv_many(batch, room).await;
-            if batch.is_empty() {
-                return;
-            }
-
-            match self.deliver(batch, stop).await {
-                Delivery::Answered => {}
-                Delivery::Abandoned => return,
-            }
-        }
-    }
-
-    /// Empties `batch` into one request, and retries the request until the collector answers or `stop` is cancelled.
-    /// The queue may overflow meanwhile.
-    async fn deliver(&mut self, batch: &mut Vec<SpanData>, stop: &CancellationToken) -> Delivery {
-        let span_count = batch.len() as u64;
-        let body = Bytes::from(export_request(&self.resource, batch.drain(..)).encode_to_vec());
-
-        let mut attempts = 0_u32;
-        loop {
-            match self.collector.post(body.clone()).await {
-                Ok(rejected_spans) => {
-                    self.lost.fetch_add(rejected_spans, Relaxed);
-                    self.record_success();
-                    return Delivery::Answered;
-                }
-                Err(ExportError::Permanent(error)) => {
-                    self.lost.fetch_add(span_count, Relaxed);
-                    self.record_failure(&error);
-                    return Delivery::Answered;
-                }
-                Err(ExportError::Retryable(error)) => self.record_failure(&error),
-            }
-
-            attempts = attempts.saturating_add(1);
-            let slept = stop.run_until_cancelled(sleep(RETRY_BACKOFF.delay(attempts))).await;
-            if slept.is_none() {
-                return Delivery::Abandoned;
-            }
-        }
-    }
-
-    /// Logs the start of an outage.
-    fn record_failure(&mut self, error: &str) {
-        if self.outage.record_failure(Instant::now()) == ToLog::OutageStart {
-            let collector = self.collector.name();
-            tracing::warn!(collector, error, "trace export failed; event delivery is unaffected");
-        }
-    }
-
-    /// Logs the end of an outage, or else the spans that were lost without one. Either message resets the count.
-    fn record_success(&mut self) {
-        if self.outage.record_success() == ToLog::Recovery {
-            let lost = self.lost.swap(0, Relaxed);
-            tracing::info!(lost, "trace export has recovered");
-        } else if self.lost.load(Relaxed) > 0 && self.outage.take_warning_permit(Instant::now()) {
-            let lost = self.lost.swap(0, Relaxed);
-            tracing::warn!(lost, "trace collector is too slow or rejecting spans; event delivery is unaffected");
-        }
-    }
-}
-
-/// The sending half of the span queue, used by publishers.
-#[derive(Debug, Clone)]
-pub(super) struct SpanSender {
-    queue: mpsc::Sender<SpanData>,
-    /// Spans lost since their number was last logged.
-    lost: Arc<AtomicU64>,
-}
-
-impl SpanSender {
-    pub(super) fn new() -> (Self, mpsc::Receiver<SpanData>) {
-        let (sender, receiver) = mpsc::channel(QUEUE_CAPACITY);
-        (Self { queue: sender, lost: Arc::default() }, receiver)
+        let batches = BatchConfigBuilder::default()
+            .with_max_queue_size(QUEUE_CAPACITY)
+            .with_max_export_batch_size(MAX_BATCH)
+            .with_scheduled_delay(LINGER)
+            .build();
+        Self { processor: BatchSpanProcessor::new(exporter, batches), room, lost, stop }
     }
 
     /// Queues a span without waiting, or drops it if the queue is full.
     pub(super) fn add(&self, span: SpanData) {
-        if self.queue.try_send(span).is_err() {
+        if let Ok(place) = self.room.try_acquire() {
+            place.forget();
+            self.processor.on_end(span);
+        } else {
             self.lost.fetch_add(1, Relaxed);
         }
     }
-}
 
-/// How [`Exporter::deliver`] ended.
-enum Delivery {
-    /// The collector accepted the batch, or rejected it permanently.
-    Answered,
-    /// `stop` was cancelled while the batch was waiting for a retry.
-    Abandoned,
-}
-
-/// How [`fill`] found the queue.
-#[derive(PartialEq, Eq)]
-enum QueueState {
-    /// It had at least one span.
-    Open,
-    /// It is closed and empty.
-    Closed,
-}
-
-/// Moves spans from the queue into `batch`. Waits for the first one, and then up to [`LINGER`] for more.
-///
-/// # Cancel safety
-/// Spans taken from the queue are already in `batch`, so none is lost.
-async fn fill(queue: &mut mpsc::Receiver<SpanData>, batch: &mut Vec<SpanData>) -> QueueState {
-    let received = queue.recv_many(batch, MAX_BATCH).await;
-    if received == 0 {
-        return QueueState::Closed;
-    }
-
-    // On timeout, the partial batch is sent.
-    let _ = timeout(LINGER, top_up(queue, batch)).await;
-    QueueState::Open
-}
-
-/// Receives spans until the batch is full or the queue is closed.
-async fn top_up(queue: &mut mpsc::Receiver<SpanData>, batch: &mut Vec<SpanData>) {
-    while batch.len() < MAX_BATCH {
-        let received = queue.recv_many(batch, MAX_BATCH - batch.len()).await;
-        if received == 0 {
-            return;
+    /// Blocks until the queued spans are exported, or abandons them after `timeout`.
+    pub(super) fn finish(&self, timeout: Duration) {
+        if self.processor.shutdown_with_timeout(timeout).is_err() {
+            tracing::info!("final trace export timed out after {timeout:?}");
         }
+        self.stop.cancel();
+    }
+}
+
+/// Runs each export as a Tokio task, because the processor calls it from a thread without a runtime.
+#[derive(Debug)]
+struct OnRuntime<E> {
+    exporter: Arc<E>,
+    runtime: Handle,
+    room: Arc<Semaphore>,
+    lost: Arc<AtomicU64>,
+    stop: CancellationToken,
+}
+
+impl<E: SpanExporter + 'static> SpanExporter for OnRuntime<E> {
+    async fn export(&self, batch: Vec<SpanData>) -> OTelSdkResult {
+        let span_count = batch.len();
+        self.room.add_permits(span_count);
+
+        let exporter = Arc::clone(&self.exporter);
+        let export = self.stop.clone().run_until_cancelled_owned(async move { exporter.export(batch).await });
+        if !matches!(self.runtime.spawn(export).await, Ok(Some(Ok(())))) {
+            self.lost.fetch_add(span_count as u64, Relaxed);
+        }
+
+        // The collector's client has logged any failure.
+        Ok(())
     }
 }

@@ -29,14 +29,10 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use outbox_core::Publisher;
-use tokio::task::JoinHandle;
-use tokio::time::timeout;
-use tokio_util::sync::CancellationToken;
 
 pub use config::TracesConfig;
 
-use self::collector::Collector;
-use self::exporter::{Exporter, SpanSender};
+use self::exporter::SpanQueue;
 use self::publisher::Recorder;
 use self::span::SharedAttributes;
 use crate::publishers::traced::Traced;
@@ -48,13 +44,12 @@ const FLUSH_TIMEOUT: Duration = Duration::from_secs(2);
 /// Sends the spans of watched publishers to a collector.
 #[derive(Debug)]
 pub struct Traces {
-    spans: SpanSender,
-    stop: CancellationToken,
-    exporter: JoinHandle<()>,
+    spans: Arc<SpanQueue>,
 }
 
 impl Traces {
-    /// Starts the export task, which connects when it has a span to send.
+    /// Starts the export, which connects when it has a span to send. Only `config` applies: the process's `OTEL_*`
+    /// variables do not choose the collector or its headers, and its global tracer provider is left alone.
     ///
     /// # Errors
     /// Returns all validation errors.
@@ -62,12 +57,7 @@ impl Traces {
     /// # Panics
     /// Panics if called outside a Tokio runtime.
     pub fn start(config: &TracesConfig) -> Result<Self, Errors<ConfigError>> {
-        let collector = Collector::new(config)?;
-        let (spans, exporter) = Exporter::new(collector, config.resource());
-
-        let stop = CancellationToken::new();
-        let exporter = tokio::spawn(exporter.run(stop.clone()));
-        Ok(Self { spans, stop, exporter })
+        Ok(Self { spans: Arc::new(SpanQueue::start(config)?) })
     }
 
     /// Wraps a publisher to record a span for each traced event.
@@ -76,20 +66,16 @@ impl Traces {
     /// another short name.
     #[must_use]
     pub fn watch(&self, publisher: Arc<dyn Publisher>, route: &str, system: &'static str) -> Arc<dyn Publisher> {
-        let watched = Arc::new(SharedAttributes { route: route.to_owned(), system });
-        Arc::new(Traced { inner: publisher, tracer: Recorder { watched, spans: self.spans.clone() } })
+        let watched = SharedAttributes { route: route.into(), system };
+        Arc::new(Traced { inner: publisher, tracer: Recorder { watched, spans: Arc::clone(&self.spans) } })
     }
 
     /// Flushes pending spans for at most two seconds. Later spans are dropped.
     ///
     /// # Cancel safety
     /// If the future is dropped, pending spans may still be sent while the runtime is running.
-    pub async fn finish(mut self) {
-        self.stop.cancel();
-
-        if timeout(FLUSH_TIMEOUT, &mut self.exporter).await.is_err() {
-            self.exporter.abort();
-            tracing::info!("final trace export timed out after {FLUSH_TIMEOUT:?}");
-        }
+    pub async fn finish(self) {
+        // This fails only if the runtime is shutting down.
+        let _ = tokio::task::spawn_blocking(move || self.spans.finish(FLUSH_TIMEOUT)).await;
     }
 }

@@ -1,153 +1,117 @@
-//! Builds the OpenTelemetry (OTLP) messages that the exporter sends. Pure, except for the random span ID.
-//!
-//! A publisher records a [`SpanData`] for each traced event. The exporter later turns a batch of them into one request,
-//! with [`export_request`].
+//! Builds the span of one publish attempt. It has the event's trace context, but no payload or other headers.
 
-use std::collections::BTreeMap;
 use std::sync::Arc;
-use std::time::{Duration, SystemTime, UNIX_EPOCH};
+use std::time::{Duration, SystemTime};
 
-use opentelemetry_proto::tonic::collector::trace::v1::ExportTraceServiceRequest;
-use opentelemetry_proto::tonic::common::v1::any_value::Value;
-use opentelemetry_proto::tonic::common::v1::{AnyValue, InstrumentationScope, KeyValue};
-use opentelemetry_proto::tonic::resource::v1::Resource;
-use opentelemetry_proto::tonic::trace::v1::span::SpanKind;
-use opentelemetry_proto::tonic::trace::v1::status::StatusCode;
-use opentelemetry_proto::tonic::trace::v1::{ResourceSpans, ScopeSpans, Span, SpanFlags, Status};
-use outbox_core::{ErrorKind, EventId};
+use opentelemetry::trace::{SpanContext, SpanId, SpanKind, Status, TraceFlags, TraceState};
+use opentelemetry::{InstrumentationScope, KeyValue};
+use opentelemetry_sdk::trace::{SpanData, SpanEvents, SpanLinks};
+use outbox_core::{Envelope, ErrorKind};
 
 use super::context::Context;
 
-/// The W3C trace flag of a sampled span.
-const SAMPLED: u32 = 1;
-
-/// The flags that say that a span's parent is in another process.
-const REMOTE_PARENT: u32 = SpanFlags::ContextHasIsRemoteMask as u32 | SpanFlags::ContextIsRemoteMask as u32;
-
-/// One publish attempt of an event. Contains the trace context, but no payload or other headers.
-#[derive(Debug)]
-pub(super) struct SpanData {
-    /// The trace and the parent span, from the event's `traceparent` header.
-    pub(super) context: Context,
-    pub(super) shared: Arc<SharedAttributes>,
-    pub(super) topic: String,
-    pub(super) event_id: EventId,
-    pub(super) event_type: String,
-    pub(super) started_at: SystemTime,
-    pub(super) duration: Duration,
-    /// The error kind, or `None` if the event was acknowledged.
-    pub(super) error: Option<ErrorKind>,
-}
-
-impl SpanData {
-    fn into_span(self) -> Span {
-        let mut attributes = vec![
-            attribute("messaging.system", self.shared.system),
-            attribute("messaging.operation.name", "publish"),
-            attribute("messaging.operation.type", "send"),
-            attribute("messaging.destination.name", destination_name(self.shared.system, self.topic)),
-            attribute("messaging.message.id", self.event_id.to_string()),
-            attribute("outbox.route", self.shared.route.as_str()),
-            attribute("outbox.event_type", self.event_type),
-        ];
-        if let Some(kind) = self.error {
-            attributes.push(attribute("error.type", kind.as_str()));
-        }
-
-        let code = if self.error.is_some() { StatusCode::Error } else { StatusCode::Unset };
-        Span {
-            trace_id: self.context.trace.to_vec(),
-            span_id: fastrand::u64(1..).to_be_bytes().to_vec(),
-            parent_span_id: self.context.parent.to_vec(),
-            flags: SAMPLED | REMOTE_PARENT,
-            // The name omits the destination, which may differ for every event.
-            name: "publish".to_owned(),
-            // A `Producer` span is the one whose context travels in the message. The message carries the context of the
-            // application's span that wrote the event, so this span is a `Client`.
-            kind: SpanKind::Client.into(),
-            start_time_unix_nano: nanoseconds(self.started_at),
-            end_time_unix_nano: nanoseconds(self.started_at + self.duration),
-            attributes,
-            status: Some(Status { code: code.into(), ..Status::default() }),
-            ..Span::default()
-        }
-    }
-}
+/// Topics and event types in spans are truncated to this many bytes. No broker allows longer names.
+const MAX_TEXT_BYTES: usize = 1024;
 
 /// Attributes shared by all spans of one publisher.
 #[derive(Debug)]
 pub(super) struct SharedAttributes {
-    pub(super) route: String,
+    pub(super) route: Arc<str>,
     /// The kind of broker, as an OpenTelemetry `messaging.system` value such as `kafka`.
     pub(super) system: &'static str,
 }
 
-/// Builds one request for a batch of spans. `resource` holds the attributes that describe this process.
-///
-/// OTLP nests spans inside a scope (the library that recorded them), and scopes inside a resource.
-pub(super) fn export_request(
-    resource: &BTreeMap<String, String>,
-    batch: impl Iterator<Item = SpanData>,
-) -> ExportTraceServiceRequest {
-    let scope = InstrumentationScope {
-        name: env!("CARGO_PKG_NAME").to_owned(),
-        version: env!("CARGO_PKG_VERSION").to_owned(),
-        ..Default::default()
-    };
-    let spans = batch.map(SpanData::into_span).collect();
-    let scope_spans = ScopeSpans { scope: Some(scope), spans, ..Default::default() };
+/// Starts a span as a child of the span that wrote the event.
+pub(super) fn begin(
+    context: Context,
+    shared: &SharedAttributes,
+    event: &Envelope,
+    topic: &str,
+    now: SystemTime,
+) -> SpanData {
+    let id = SpanId::from(fastrand::u64(1..));
+    let scope = InstrumentationScope::builder(env!("CARGO_PKG_NAME")).with_version(env!("CARGO_PKG_VERSION"));
 
-    let attributes = resource.iter().map(|(key, value)| attribute(key, value.as_str())).collect();
-    let resource_spans = ResourceSpans {
-        resource: Some(Resource { attributes, ..Default::default() }),
-        scope_spans: vec![scope_spans],
-        ..Default::default()
-    };
-
-    ExportTraceServiceRequest { resource_spans: vec![resource_spans] }
+    SpanData {
+        span_context: SpanContext::new(context.trace, id, TraceFlags::SAMPLED, false, TraceState::NONE),
+        parent_span_id: context.parent,
+        parent_span_is_remote: true,
+        // A `Producer` span is the one whose context travels in the message. The message carries the context of the
+        // application's span that wrote the event, so this span is a `Client`.
+        span_kind: SpanKind::Client,
+        // The name omits the destination, which may differ for every event.
+        name: "publish".into(),
+        start_time: now,
+        end_time: now,
+        attributes: vec![
+            KeyValue::new("messaging.system", shared.system),
+            KeyValue::new("messaging.operation.name", "publish"),
+            KeyValue::new("messaging.operation.type", "send"),
+            KeyValue::new("messaging.destination.name", truncate(destination_name(shared.system, topic))),
+            KeyValue::new("messaging.message.id", event.event_id.to_string()),
+            KeyValue::new("outbox.route", Arc::clone(&shared.route)),
+            KeyValue::new("outbox.event_type", truncate(&event.event_type)),
+        ],
+        dropped_attributes_count: 0,
+        events: SpanEvents::default(),
+        links: SpanLinks::default(),
+        status: Status::Unset,
+        instrumentation_scope: scope.build(),
+    }
 }
 
-fn destination_name(system: &str, topic: String) -> String {
+/// Ends a span. `error` is `None` if the event was acknowledged.
+pub(super) fn end(span: &mut SpanData, duration: Duration, error: Option<ErrorKind>) {
+    span.end_time = span.start_time + duration;
+    if let Some(kind) = error {
+        span.attributes.push(KeyValue::new("error.type", kind.as_str()));
+        span.status = Status::error("");
+    }
+}
+
+fn destination_name<'a>(system: &str, topic: &'a str) -> &'a str {
     match system {
         // Report the queue's name instead of its URL.
-        "aws_sqs" => topic.rsplit('/').next().unwrap_or_default().to_owned(),
+        "aws_sqs" => topic.rsplit('/').next().unwrap_or_default(),
         // Report the topic's name instead of its ARN.
-        "aws.sns" => topic.rsplit(':').next().unwrap_or_default().to_owned(),
+        "aws.sns" => topic.rsplit(':').next().unwrap_or_default(),
         _ => topic,
     }
 }
 
-fn attribute(key: &str, value: impl Into<String>) -> KeyValue {
-    let value = AnyValue { value: Some(Value::StringValue(value.into())) };
-    KeyValue { key: key.to_owned(), value: Some(value), ..Default::default() }
-}
-
-fn nanoseconds(time: SystemTime) -> u64 {
-    let since = time.duration_since(UNIX_EPOCH).unwrap_or_default();
-    u64::try_from(since.as_nanos()).unwrap_or(u64::MAX)
+fn truncate(text: &str) -> String {
+    text[..text.floor_char_boundary(MAX_TEXT_BYTES)].to_owned()
 }
 
 #[cfg(test)]
 mod tests {
+    use std::time::UNIX_EPOCH;
+
+    use opentelemetry::trace::TraceId;
+    use opentelemetry_proto::tonic::common::v1::KeyValue;
+    use opentelemetry_proto::tonic::common::v1::any_value::Value;
+    use opentelemetry_proto::tonic::trace::v1::span::SpanKind;
+    use opentelemetry_proto::tonic::trace::v1::status::StatusCode;
+    use opentelemetry_proto::tonic::trace::v1::{Span, Status};
+    use outbox_core::{EventId, NewEvent, Payload};
+
     use super::*;
 
     fn sent(system: &'static str, topic: &str, error: Option<ErrorKind>) -> SpanData {
-        SpanData {
-            context: Context { trace: [1; 16], parent: [2; 8] },
-            shared: Arc::new(SharedAttributes { route: "orders".to_owned(), system }),
-            topic: topic.to_owned(),
-            event_id: EventId::from_uuid(uuid::Uuid::nil()),
-            event_type: "placed".to_owned(),
-            started_at: UNIX_EPOCH + Duration::from_secs(3),
-            duration: Duration::from_millis(5),
-            error,
-        }
+        let context = Context { trace: TraceId::from_bytes([1; 16]), parent: SpanId::from_bytes([2; 8]) };
+        let shared = SharedAttributes { route: "orders".into(), system };
+        let event = NewEvent::new("order", "1", "placed", Payload::raw_json("{}"));
+        let event = Envelope::new(1, EventId::from_uuid(uuid::Uuid::nil()), event);
+
+        let mut span = begin(context, &shared, &event, topic, UNIX_EPOCH + Duration::from_secs(3));
+        end(&mut span, Duration::from_millis(5), error);
+        span
     }
 
     #[test]
     fn span_records_destination_and_outcome() {
         let check = |sent: SpanData, code: StatusCode, expected: &str| {
-            let span = sent.into_span();
+            let span = Span::from(sent);
             let text = |attribute: &KeyValue| match attribute.value.as_ref().unwrap().value.as_ref().unwrap() {
                 Value::StringValue(value) => format!("{}={value}", attribute.key),
                 other => panic!("{other:?}"),

@@ -6,25 +6,23 @@
 //! closure queues the spans for export.
 
 use std::sync::Arc;
-use std::time::{Duration, SystemTime};
+use std::time::SystemTime;
 
+use opentelemetry_sdk::trace::SpanData;
 use outbox_core::{Envelope, ErrorKind, Outcome, PublishError, Publisher};
 use tokio::time::Instant;
 
 use super::context::Context;
-use super::exporter::SpanSender;
-use super::span::{SharedAttributes, SpanData};
+use super::exporter::SpanQueue;
+use super::span::{self, SharedAttributes};
 use crate::publishers::traced::Tracer;
-
-/// Topics and event types in spans are truncated to this many bytes. No broker allows longer names.
-const MAX_TEXT_BYTES: usize = 1024;
 
 /// Queues the spans of one publisher for export.
 #[derive(Debug)]
 pub(super) struct Recorder {
     /// The attributes that describe the publisher.
-    pub(super) watched: Arc<SharedAttributes>,
-    pub(super) spans: SpanSender,
+    pub(super) watched: SharedAttributes,
+    pub(super) spans: Arc<SpanQueue>,
 }
 
 impl Tracer for Recorder {
@@ -43,7 +41,7 @@ impl Tracer for Recorder {
 
 /// The traced events of a publish call in progress.
 struct Call<'a> {
-    spans: &'a SpanSender,
+    spans: &'a SpanQueue,
     traced: Vec<TracedEvent>,
     started: Instant,
 }
@@ -61,17 +59,7 @@ impl<'a> Call<'a> {
         let mut traced = Vec::new();
         for (index, event) in events.iter().enumerate() {
             let Some(context) = Context::of(event) else { continue };
-            let span = SpanData {
-                context,
-                shared: Arc::clone(&recorder.watched),
-                topic: truncate(&inner.topic(event)),
-                event_id: event.event_id,
-                event_type: truncate(&event.event_type),
-                started_at,
-                // `end` fills in the duration, and replaces the error if it gets an outcome.
-                duration: Duration::ZERO,
-                error: Some(ErrorKind::Unconfirmed),
-            };
+            let span = span::begin(context, &recorder.watched, event, &inner.topic(event), started_at);
             traced.push(TracedEvent { index, span });
         }
 
@@ -89,10 +77,11 @@ impl<'a> Call<'a> {
         let duration = self.started.elapsed();
 
         for TracedEvent { index, mut span } in self.traced.drain(..) {
-            span.duration = duration;
-            if let Some(outcome) = outcomes.get(index) {
-                span.error = outcome.as_ref().err().map(PublishError::kind);
-            }
+            let error = match outcomes.get(index) {
+                Some(outcome) => outcome.as_ref().err().map(PublishError::kind),
+                None => Some(ErrorKind::Unconfirmed),
+            };
+            span::end(&mut span, duration, error);
             self.spans.add(span);
         }
     }
@@ -104,10 +93,6 @@ impl Drop for Call<'_> {
     fn drop(&mut self) {
         self.end(&[]);
     }
-}
-
-fn truncate(text: &str) -> String {
-    text[..text.floor_char_boundary(MAX_TEXT_BYTES)].to_owned()
 }
 
 #[cfg(test)]

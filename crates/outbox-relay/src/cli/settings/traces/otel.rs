@@ -2,6 +2,9 @@
 //!
 //! Platforms often set them for every process, so an unusable variable causes a warning instead of an error. See
 //! <https://opentelemetry.io/docs/specs/otel/configuration/sdk-environment-variables/>.
+//!
+//! The OpenTelemetry crates cannot do this. They skip malformed values silently, do not decode resource attributes,
+//! and read neither the certificate nor the variables that disable the export.
 
 use std::ffi::OsString;
 
@@ -19,6 +22,7 @@ const TRACES_ENDPOINT: &str = "OTEL_EXPORTER_OTLP_TRACES_ENDPOINT";
 // The trace-specific variable takes precedence over the general one.
 const ENDPOINT: &[&str] = &[TRACES_ENDPOINT, "OTEL_EXPORTER_OTLP_ENDPOINT"];
 const HEADERS: &[&str] = &["OTEL_EXPORTER_OTLP_TRACES_HEADERS", "OTEL_EXPORTER_OTLP_HEADERS"];
+const CERTIFICATE: &[&str] = &["OTEL_EXPORTER_OTLP_TRACES_CERTIFICATE", "OTEL_EXPORTER_OTLP_CERTIFICATE"];
 const PROTOCOL: &[&str] = &["OTEL_EXPORTER_OTLP_TRACES_PROTOCOL", "OTEL_EXPORTER_OTLP_PROTOCOL"];
 
 /// Fills in the trace settings that the configuration leaves unset.
@@ -68,6 +72,7 @@ impl<'a> OtelVariables<'a> {
         config.exact_endpoint = matches!(endpoint_origin, Some(Origin::Env(name)) if name == TRACES_ENDPOINT);
 
         self.add_headers(config);
+        self.add_certificate(config);
         self.add_resource_attributes(config);
         self.choose_service_name(config, values);
         self.warnings
@@ -89,6 +94,16 @@ impl<'a> OtelVariables<'a> {
         config.headers = headers;
         if let Some(problem) = first_problem(config) {
             config.headers.clear();
+            self.ignore(variable, &problem);
+        }
+    }
+
+    fn add_certificate(&mut self, config: &mut TracesConfig) {
+        let Some(variable) = self.first(CERTIFICATE) else { return };
+
+        config.ca_file = Some(variable.value.into());
+        if let Some(problem) = first_problem(config) {
+            config.ca_file = None;
             self.ignore(variable, &problem);
         }
     }
@@ -203,6 +218,20 @@ mod tests {
         assert_eq!(service(&[attributes, variable]), "variable");
         assert_eq!(service(&[attributes, variable, ("OUTBOX__RELAY__NAME", "shop")]), "shop");
         assert_eq!(service(&[attributes, variable, ("OUTBOX__RELAY__NAME", "pod-1")]), "variable");
+    }
+
+    #[test]
+    fn unusable_certificate_variable_is_ignored_with_a_warning() {
+        let https = (COLLECTOR.0, "https://collector:4318");
+        let general = ("OTEL_EXPORTER_OTLP_CERTIFICATE", "general.pem");
+        let check = |env: &[(&str, &str)], expected: &str| {
+            let settings = settings(env);
+            let text = warnings::all(&settings).join("\n");
+            assert!(text.contains(expected) && !text.contains("s3cret"), "{text}");
+            assert_eq!(settings.traces.unwrap().ca_file, None);
+        };
+        check(&[https, general], "OTEL_EXPORTER_OTLP_CERTIFICATE is ignored: general.pem");
+        check(&[https, general, ("OTEL_EXPORTER_OTLP_TRACES_CERTIFICATE", "s3cret")], "TRACES_CERTIFICATE is ignored");
     }
 
     #[test]
