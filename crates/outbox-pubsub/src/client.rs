@@ -17,9 +17,6 @@ use crate::error::Failure;
 /// The longest response that is read. The 1,000 message IDs of the largest batch need about 25 kB.
 const MAX_RESPONSE_BYTES: usize = 1024 * 1024;
 
-/// Denied requests reload the credentials at most this often.
-const MIN_AGE_AFTER_DENIAL: Duration = Duration::from_secs(30);
-
 /// A pool of HTTP/1.1 connections, and the credentials for them.
 pub(crate) struct Client {
     http: reqwest::Client,
@@ -150,8 +147,8 @@ impl Api<'_> {
             // The key may have been replaced, and its cached token would stay in use for up to an hour.
             self.client.authentication.forget();
         } else if code == StatusCode::FORBIDDEN {
-            // So may the account or its quota project. But a denial is often meant, and can repeat for ever.
-            self.client.authentication.forget_if_older_than(MIN_AGE_AFTER_DENIAL);
+            // So may the account or its quota project. But the token is valid, and other topics may accept it.
+            self.client.authentication.renew(self.client.request_timeout);
         }
         if !code.is_success() {
             return Err(Failure::of_response(code, &body));

@@ -11,21 +11,27 @@ use outbox_core::unstable::causes;
 use outbox_core::{ErrorKind, PublishError};
 use parking_lot::Mutex;
 use reqwest::header::HeaderMap;
-use tokio::time::Instant;
+use tokio::time::{Instant, timeout};
+
+/// Limits renewals, because a denial is often meant, and can repeat for ever.
+const MIN_RENEWAL_INTERVAL: Duration = Duration::from_secs(30);
 
 /// Where a publisher's credentials come from.
 pub(crate) enum Authentication {
     /// An emulator needs none.
     Anonymous,
-    /// Application Default Credentials, if they have been loaded.
-    Default(Mutex<Option<Loaded>>),
+    /// Application Default Credentials.
+    Default(Arc<Mutex<Loaded>>),
     /// The application's own.
     Given(Credentials),
 }
 
+#[derive(Default)]
 pub(crate) struct Loaded {
-    credentials: Credentials,
-    at: Instant,
+    /// `None` until a request needs them.
+    credentials: Option<Credentials>,
+    /// When [`Authentication::renew`] last started.
+    renewed_at: Option<Instant>,
 }
 
 impl Authentication {
@@ -76,29 +82,48 @@ impl Authentication {
 
     /// Makes the next request load the default credentials again, which picks up a replaced file.
     pub(crate) fn forget(&self) {
-        self.forget_if_older_than(Duration::ZERO);
+        if let Self::Default(loaded) = self {
+            loaded.lock().credentials = None;
+        }
     }
 
-    pub(crate) fn forget_if_older_than(&self, age: Duration) {
-        if let Self::Default(loaded) = self {
-            loaded.lock().take_if(|loaded| loaded.at.elapsed() >= age);
+    /// Loads the default credentials again in the background. They replace the current ones only if they get a token
+    /// within `limit`, so requests go on while the token service is down.
+    pub(crate) fn renew(&self, limit: Duration) {
+        let Self::Default(shared) = self else { return };
+
+        let mut loaded = shared.lock();
+        if loaded.renewed_at.is_some_and(|at| at.elapsed() < MIN_RENEWAL_INTERVAL) {
+            return;
         }
+        loaded.renewed_at = Some(Instant::now());
+
+        let shared = Arc::clone(shared);
+        tokio::spawn(async move {
+            let Ok(credentials) = load() else { return };
+            let has_token = matches!(timeout(limit, credentials.headers(Default::default())).await, Ok(Ok(_)));
+            if has_token {
+                shared.lock().credentials = Some(credentials);
+            }
+        });
     }
 }
 
-fn default_credentials(loaded: &Mutex<Option<Loaded>>) -> Result<Credentials, PublishError> {
+fn default_credentials(loaded: &Mutex<Loaded>) -> Result<Credentials, PublishError> {
     let mut loaded = loaded.lock();
-    if let Some(Loaded { credentials, .. }) = &*loaded {
+    if let Some(credentials) = &loaded.credentials {
         return Ok(credentials.clone());
     }
 
+    Ok(loaded.credentials.insert(load()?).clone())
+}
+
+fn load() -> Result<Credentials, PublishError> {
     // Google's library panics without a default provider. This does nothing if the application has installed one.
     let _ = Arc::unwrap_or_clone(outbox_tls::ring()).install_default();
 
     // Ask for no scope, as Google's clients do. A `gcloud` login is refused any scope that it was not granted by name.
-    let credentials = Builder::default().build().map_err(|error| unloadable(&error))?;
-    *loaded = Some(Loaded { credentials: credentials.clone(), at: Instant::now() });
-    Ok(credentials)
+    Builder::default().build().map_err(|error| unloadable(&error))
 }
 
 /// Omits the library's message, which can quote a key: from the file, or from a variable that was set to its content.

@@ -2,6 +2,7 @@
 
 use std::borrow::Cow;
 use std::fmt;
+use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 
 use async_trait::async_trait;
@@ -13,7 +14,6 @@ use outbox_core::{
     BrokerObject, Capabilities, ConfigError, Envelope, ErrorKind, Errors, Outcome, Provision, ProvisionError,
     PublishError, PublishReport, Publisher, Receipt,
 };
-use parking_lot::Mutex;
 use serde::de::IgnoredAny;
 use tokio::sync::{Semaphore, SemaphorePermit};
 use tokio::time::{Instant, timeout, timeout_at};
@@ -49,7 +49,7 @@ impl PubSubPublisher {
     /// # Errors
     /// Returns all validation errors, each naming its field.
     pub fn connect(config: PubSubConfig) -> Result<Self, Errors<ConfigError>> {
-        Self::new(config, Authentication::Default(Mutex::default()))
+        Self::new(config, Authentication::Default(Arc::default()))
     }
 
     /// Like [`connect`](Self::connect), with the application's own credentials.

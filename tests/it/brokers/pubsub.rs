@@ -4,6 +4,8 @@ use std::collections::BTreeMap;
 use std::fs;
 use std::path::Path;
 use std::process::Command;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
 
 use outbox_fixtures::pubsub::{PROJECT, Topic, shared_url};
 use outbox_fixtures::tls::acceptor;
@@ -11,12 +13,14 @@ use outbox_fixtures::webhook::{Options, Reply, serve};
 use outbox_testkit::certificates::{Authority, Validity};
 use outbox_testkit::services::{process, pubsub, require};
 use serde_json::{Value, json};
+use tempfile::TempDir;
 use tokio::net::TcpListener;
 use tokio::task::{JoinSet, block_in_place};
 
 use crate::fixtures::database::{Database, authority};
 use crate::fixtures::deadline::until;
-use crate::fixtures::relay::RelayConfig;
+use crate::fixtures::polling::until_rows;
+use crate::fixtures::relay::{Relay, RelayConfig};
 
 /// Keeps Google's library on loopback, should it ever look for a metadata server.
 const NO_METADATA: (&str, &str) = ("GCE_METADATA_HOST", "127.0.0.1:1");
@@ -100,7 +104,7 @@ async fn check_fails_if_the_account_may_not_publish() {
     servers.spawn(serve(api, None, Options::default(), |request| match request.uri().path().rsplit('/').next() {
         Some("allowed:testIamPermissions") => Reply::text(200, r#"{"permissions": ["pubsub.topics.publish"]}"#),
         Some("missing:testIamPermissions") => Reply::text(200, "{}"),
-        _ => Reply::text(403, r#"{"error": {"status": "PERMISSION_DENIED", "message": "User not authorized"}}"#),
+        _ => denial(),
     }));
     let db = Database::shared("pubsub_denied");
 
@@ -121,52 +125,132 @@ async fn check_fails_if_the_account_may_not_publish() {
     }
 }
 
-#[tokio::test(flavor = "multi_thread")]
-async fn relay_reports_bad_default_credentials_and_picks_up_replaced_ones() {
-    let dir = tempfile::tempdir().unwrap();
-    let ca = Authority::new();
-    let ca_file = dir.path().join("ca.pem");
-    fs::write(&ca_file, ca.pem()).unwrap();
+/// Loopback mocks of the API and of the token endpoint, and a credentials file that names the latter.
+struct Mocks {
+    dir: TempDir,
+    api_url: String,
+    token_url: String,
+    _servers: JoinSet<()>,
+}
 
-    let api = TcpListener::bind(("127.0.0.1", 0)).await.unwrap();
-    let tokens = TcpListener::bind(("127.0.0.1", 0)).await.unwrap();
-    let api_url = format!("https://{}", api.local_addr().unwrap());
-    let token_url = format!("http://{}/token", tokens.local_addr().unwrap());
-    let tls = acceptor(&ca.issue("127.0.0.1", Validity::Valid), None);
-    let mut servers = JoinSet::new();
-    servers.spawn(serve(api, Some(tls), Options::default(), |request| google(&request)));
-    servers.spawn(serve(tokens, None, Options::default(), |request| google(&request)));
+impl Mocks {
+    async fn start(script: impl Fn(&hyper::Request<bytes::Bytes>) -> Reply + Send + Sync + 'static) -> Self {
+        let dir = tempfile::tempdir().unwrap();
+        let ca = Authority::new();
+        fs::write(dir.path().join("ca.pem"), ca.pem()).unwrap();
 
-    let db = Database::shared("pubsub_credentials");
-    db.psql(INSERT);
-    let file = dir.path().join("credentials.json");
-    let relay = RelayConfig::new(&db.url())
-        .with("route.0.url", &format!("pubsub://{PROJECT}?topic=orders&endpoint_url={api_url}"))
-        .with("route.0.pubsub.ca_file", ca_file.to_str().unwrap())
-        .start_with(&[("GOOGLE_APPLICATION_CREDENTIALS", file.to_str().unwrap()), NO_METADATA])
-        .await;
+        let api = TcpListener::bind(("127.0.0.1", 0)).await.unwrap();
+        let tokens = TcpListener::bind(("127.0.0.1", 0)).await.unwrap();
+        let api_url = format!("https://{}", api.local_addr().unwrap());
+        let token_url = format!("http://{}/token", tokens.local_addr().unwrap());
 
-    let write_credentials = |refresh_token: &str| {
+        let tls = acceptor(&ca.issue("127.0.0.1", Validity::Valid), None);
+        let script = Arc::new(script);
+        let mut servers = JoinSet::new();
+        for (listener, tls) in [(api, Some(tls)), (tokens, None)] {
+            let script = Arc::clone(&script);
+            servers.spawn(serve(listener, tls, Options::default(), move |request| script(&request)));
+        }
+        Self { dir, api_url, token_url, _servers: servers }
+    }
+
+    fn write_credentials(&self, refresh_token: &str) {
         let user = json!({
             "type": "authorized_user",
             "client_id": "id",
             "client_secret": "secret-of-client",
             "refresh_token": refresh_token,
-            "token_uri": token_url,
+            "token_uri": self.token_url,
         });
-        fs::write(&file, user.to_string()).unwrap();
-    };
+        fs::write(self.dir.path().join("credentials.json"), user.to_string()).unwrap();
+    }
+
+    async fn start_relay(&self, db: &Database, topic: &str) -> Relay {
+        let file = self.dir.path().join("credentials.json");
+        RelayConfig::new(&db.url())
+            .with("route.0.url", &format!("pubsub://{PROJECT}?topic={topic}&endpoint_url={}", self.api_url))
+            .with("route.0.pubsub.ca_file", self.dir.path().join("ca.pem").to_str().unwrap())
+            .start_with(&[("GOOGLE_APPLICATION_CREDENTIALS", file.to_str().unwrap()), NO_METADATA])
+            .await
+    }
+}
+
+fn denial() -> Reply {
+    Reply::text(403, r#"{"error": {"status": "PERMISSION_DENIED", "message": "User not authorized"}}"#)
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn relay_reports_bad_default_credentials_and_picks_up_replaced_ones() {
+    let mocks = Mocks::start(google).await;
+    let db = Database::shared("pubsub_credentials");
+    db.psql(INSERT);
+    let relay = mocks.start_relay(&db, "orders").await;
     let reports = async |reason: &str| until(reason, async || relay.reason().await.contains(reason)).await;
 
     reports("is missing or unreadable").await;
-    write_credentials("secret-revoked");
+    mocks.write_credentials("secret-revoked");
     reports("invalid_grant").await;
-    write_credentials("secret-stale");
+    mocks.write_credentials("secret-stale");
     reports("UNAUTHENTICATED").await;
-    write_credentials("secret-good");
+    mocks.write_credentials("secret-good");
 
     until("the outbox is empty", async || db.count("events").await == 0).await;
     assert_eq!((db.count("retries").await, db.count("dead_letters").await), (0, 0));
     assert!(!relay.log_text().contains("secret-"), "{}", relay.log_text());
     assert_eq!(relay.stop().await, Some(0));
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn denied_topic_stops_no_other_while_the_token_service_is_down() {
+    let is_down = Arc::new(AtomicBool::new(false));
+    let has_refused = Arc::new(AtomicBool::new(false));
+    let (down, refused) = (Arc::clone(&is_down), Arc::clone(&has_refused));
+    let mocks = Mocks::start(move |request| {
+        let path = request.uri().path();
+        if path == "/token" && down.load(Ordering::SeqCst) {
+            refused.store(true, Ordering::SeqCst);
+            return Reply::status(503);
+        }
+        if path.ends_with("/payroll:publish") { denial() } else { google(request) }
+    })
+    .await;
+    mocks.write_credentials("secret-good");
+    let db = Database::shared("pubsub_token_outage");
+    db.psql(INSERT);
+    let _relay = mocks.start_relay(&db, "{aggregate_type}").await;
+    until("the outbox is empty", async || db.count("events").await == 0).await;
+
+    is_down.store(true, Ordering::SeqCst);
+    db.psql("SELECT outbox.enqueue('payroll', '1', 'paid', '{}'::json)");
+    until("the relay has asked for a new token", async || has_refused.load(Ordering::SeqCst)).await;
+
+    db.psql(INSERT);
+    let orders = "SELECT count(*) FROM outbox.all_events WHERE aggregate_type = 'order'";
+    until_rows(&db.url(), orders, "0").await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn replaced_credentials_are_used_after_a_denial() {
+    let is_accepted = Arc::new(AtomicBool::new(true));
+    let accepted = Arc::clone(&is_accepted);
+    let mocks = Mocks::start(move |request| {
+        if request.headers().get("authorization").is_none_or(|value| value != "Bearer secret-token-stale") {
+            return google(request);
+        }
+        if !accepted.load(Ordering::SeqCst) {
+            return denial();
+        }
+        Reply::text(200, r#"{"subscriptions": ["billing"], "messageIds": ["1"]}"#)
+    })
+    .await;
+    mocks.write_credentials("secret-stale");
+    let db = Database::shared("pubsub_other_account");
+    db.psql("SELECT outbox.enqueue('order', '1', 'placed', '{}'::json)");
+    let _relay = mocks.start_relay(&db, "orders").await;
+    until("the first account has published", async || db.count("events").await == 0).await;
+
+    mocks.write_credentials("secret-good");
+    is_accepted.store(false, Ordering::SeqCst);
+    db.psql(INSERT);
+    until_rows(&db.url(), "SELECT count(*) FROM outbox.all_events", "0").await;
 }
