@@ -1,5 +1,6 @@
 //! Gives the publisher its session, which is opened on first use, and replaced once an error has broken it.
 
+mod connector;
 mod producers;
 mod session;
 mod topics;
@@ -15,23 +16,24 @@ use krafka::auth::AuthConfig;
 use outbox_core::PublishError;
 use tokio::sync::Mutex;
 
+pub(crate) use self::connector::Connector;
+#[cfg(feature = "subscriber")]
+pub(crate) use self::connector::known_addresses;
 pub(crate) use self::producers::{KeyHash, ProducerKind, max_batch_bytes};
 use self::session::NO_CONNECTION;
 pub(crate) use self::session::{QUOTA_EXCEEDED, Session, with_timeout};
 pub(crate) use self::verifier::{TopicVerifier, cached_partition_count};
-use crate::auth::{security, without_secrets};
-use crate::config::{BootstrapServer, KafkaConfig};
+use crate::config::KafkaConfig;
 use crate::error::closed;
 use crate::ordered::limits::Limits;
-use crate::tls::{TLS_RELOAD_INTERVAL, with_client_certificate_hint};
+use crate::tls::with_client_certificate_hint;
 
 /// Holds the current session and opens a new one when necessary.
 pub(crate) struct ConnectionManager {
     /// The client that the application supplied, if any. The publisher uses that client's connections but does not own
     /// them; it owns only the producers that it creates.
     client: Option<Kafka>,
-    /// The settings for Amazon MSK IAM authentication, which hold the application's AWS credentials provider.
-    msk_iam: Option<AuthConfig>,
+    connector: Arc<Connector>,
     /// The size limits of topics, which the current session refreshes.
     pub(crate) limits: Arc<Limits>,
     state: Mutex<ManagerState>,
@@ -40,11 +42,16 @@ pub(crate) struct ConnectionManager {
 impl ConnectionManager {
     /// Creates a manager that connects its own clients.
     pub(crate) fn new(msk_iam: Option<AuthConfig>) -> Self {
-        Self { client: None, msk_iam, limits: Arc::default(), state: Mutex::default() }
+        Self {
+            client: None,
+            connector: Arc::new(Connector::new(msk_iam)),
+            limits: Arc::default(),
+            state: Mutex::default(),
+        }
     }
 
     pub(crate) fn from_client(client: Kafka) -> Self {
-        Self { client: Some(client), msk_iam: None, limits: Arc::default(), state: Mutex::default() }
+        Self { client: Some(client), ..Self::new(None) }
     }
 
     /// Returns the current session, connecting if necessary. Concurrent callers share one connection attempt.
@@ -76,7 +83,7 @@ impl ConnectionManager {
         match self.open(config).await {
             Ok(session) => {
                 let session = Arc::new(session);
-                upkeep::start(&session, Arc::clone(&self.limits), config);
+                upkeep::start(&session, Arc::clone(&self.limits), Arc::clone(&self.connector), config);
                 state.session = Some(Arc::clone(&session));
                 state.last_failure = None;
                 tracing::info!(brokers = %config.brokers.join(","), "connected to kafka");
@@ -107,7 +114,7 @@ impl ConnectionManager {
     async fn client(&self, config: &KafkaConfig) -> krafka::Result<Kafka> {
         match &self.client {
             Some(client) => Ok(client.clone()),
-            None => connect_client(config, self.msk_iam.as_ref(), None).await,
+            None => self.connector.connect(config, None).await,
         }
     }
 
@@ -142,32 +149,6 @@ struct ManagerState {
 struct FailedAttempt {
     failed_at: Instant,
     error: PublishError,
-}
-
-/// Connects a new client to the bootstrap servers. The client never creates topics. `metadata_max_age` replaces its
-/// default of five minutes.
-pub(crate) async fn connect_client(
-    config: &KafkaConfig,
-    msk_iam: Option<&AuthConfig>,
-    metadata_max_age: Option<Duration>,
-) -> krafka::Result<Kafka> {
-    let brokers: Vec<&str> = config.brokers.iter().map(|entry| BootstrapServer::parse(entry).address).collect();
-    let security = security(config, msk_iam).map_err(|error| without_secrets(error, config))?;
-
-    let mut builder = Kafka::builder(brokers.join(","));
-    if let Some(age) = metadata_max_age {
-        builder = builder.metadata_max_age(age);
-    }
-
-    builder
-        .client_id(&config.client_id)
-        .security(security)
-        .connect_timeout(config.connect_timeout)
-        .request_timeout(config.confirm_timeout)
-        .tls_reload_interval(config.uses_tls().then_some(TLS_RELOAD_INTERVAL))
-        .connect()
-        .await
-        .map_err(|error| without_secrets(error, config))
 }
 
 /// Closes a broken session without delaying its replacement. Records in flight have until `limit` to complete.

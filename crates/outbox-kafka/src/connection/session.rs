@@ -15,6 +15,7 @@ use outbox_core::{ErrorKind, PublishError};
 use parking_lot::{Mutex, MutexGuard};
 use tokio::time::timeout;
 
+use super::connector::advertised_addresses;
 use super::producers::{ProducerKind, Producers};
 use super::topics::VerifiedTopics;
 use crate::config::KafkaConfig;
@@ -28,7 +29,7 @@ pub(super) const NO_CONNECTION: &str = "no connection to kafka";
 
 /// A Kafka client and its idempotent producers.
 pub(crate) struct Session {
-    kafka: Kafka,
+    pub(super) kafka: Kafka,
     pub(crate) admin: AdminClient,
     pub(super) producers: Producers,
     /// Limits the unacknowledged bytes, so that records do not time out while a broker enforces a quota.
@@ -158,15 +159,7 @@ async fn with_advertised_addresses(error: PublishError, kafka: &Kafka) -> Publis
         return error;
     }
 
-    // A temporary consumer is the only way to read the client's cached broker list. Building it and reading the list
-    // send no request.
-    let Ok(consumer) = kafka.consumer_without_group().metrics_push(false).build().await else { return error };
-    let brokers = consumer.fetch_metadata(None).await.map(|metadata| metadata.brokers).unwrap_or_default();
-    if let Err(error) = consumer.close().await {
-        tracing::debug!(%error, "failed to close the metadata consumer");
-    }
-
-    let addresses: Vec<&str> = brokers.iter().map(|broker| broker.address()).collect();
+    let addresses = advertised_addresses(kafka).await;
     unavailable(format!(
         "{}; the bootstrap server responded and advertises {}; check that the relay can reach `advertised.listeners`",
         error.report(),

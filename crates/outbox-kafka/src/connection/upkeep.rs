@@ -5,6 +5,7 @@ use std::time::Duration;
 
 use tokio::time::{Instant, MissedTickBehavior, interval_at};
 
+use super::connector::{Connector, advertised_addresses};
 use super::session::Session;
 use super::verifier::TopicVerifier;
 use crate::config::KafkaConfig;
@@ -14,9 +15,11 @@ use crate::ordered::limits::Limits;
 const REFRESH_INTERVAL: Duration = Duration::from_secs(2);
 /// Limits how often a producer is replaced, because brokers keep each producer ID for a day.
 const RENEWAL_INTERVAL: Duration = Duration::from_secs(30);
+/// How often the client's list of brokers is copied for its replacement.
+const BROKER_LIST_INTERVAL: Duration = Duration::from_secs(30);
 
 /// Starts the tasks on the current runtime. They end when the session is broken or dropped.
-pub(super) fn start(session: &Arc<Session>, limits: Arc<Limits>, config: &KafkaConfig) {
+pub(super) fn start(session: &Arc<Session>, limits: Arc<Limits>, connector: Arc<Connector>, config: &KafkaConfig) {
     every(REFRESH_INTERVAL, session, config, |session, config| async move {
         TopicVerifier { session: &session, config: &config }.reverify_active().await;
     });
@@ -30,6 +33,11 @@ pub(super) fn start(session: &Arc<Session>, limits: Arc<Limits>, config: &KafkaC
     });
 
     every(RENEWAL_INTERVAL, session, config, |session, config| async move { session.producers.renew(&config).await });
+
+    every(BROKER_LIST_INTERVAL, session, config, move |session, _| {
+        let connector = Arc::clone(&connector);
+        async move { connector.remember(Box::pin(advertised_addresses(&session.kafka)).await) }
+    });
 }
 
 /// Spawns a task that runs `work` once per `period`. Between runs, the task does not keep the session alive.

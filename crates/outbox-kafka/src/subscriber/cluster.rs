@@ -5,7 +5,6 @@ use std::collections::HashMap;
 use std::time::Duration;
 
 use krafka::admin::{AdminClient, DescribeTopicsOptions, OffsetSpec};
-use krafka::auth::AuthConfig;
 use krafka::consumer::TopicPartition;
 use krafka::error::{ErrorCode, KrafkaError};
 use outbox_core::{Progress, Start, SubscribeError};
@@ -14,7 +13,7 @@ use tokio::time::timeout;
 use super::config::KafkaSubscriberConfig;
 use super::offsets::{self, Offsets, Topic, Topics};
 use super::positions::{self, NewGroupStart};
-use crate::connection::connect_client;
+use crate::connection::Connector;
 
 /// The bits of the ACL operations `Read` and `Describe` in a topic's authorized operations.
 const READ: i32 = 1 << 3;
@@ -26,18 +25,15 @@ const METADATA_MAX_AGE: Duration = Duration::from_secs(5);
 /// Connects a new client.
 pub(super) async fn connect(
     config: &KafkaSubscriberConfig,
-    msk_iam: Option<&AuthConfig>,
+    connector: &Connector,
 ) -> Result<krafka::Kafka, SubscribeError> {
-    let connect = Box::pin(connect_client(&config.connection, msk_iam, Some(METADATA_MAX_AGE)));
+    let connect = Box::pin(connector.connect(&config.connection, Some(METADATA_MAX_AGE)));
     with_timeout(connect, config.connection.connect_timeout * 2, "no connection to kafka").await
 }
 
 /// Checks that the topics exist and may be read.
-pub(super) async fn check_topics(
-    config: &KafkaSubscriberConfig,
-    msk_iam: Option<&AuthConfig>,
-) -> Result<(), SubscribeError> {
-    let client = connect(config, msk_iam).await?;
+pub(super) async fn check_topics(config: &KafkaSubscriberConfig, connector: &Connector) -> Result<(), SubscribeError> {
+    let client = connect(config, connector).await?;
     fetch_topics(&client.admin(), config).await?;
     Ok(())
 }
@@ -45,9 +41,9 @@ pub(super) async fn check_topics(
 /// Describes the group's progress for a subscriber that is not a member.
 pub(super) async fn progress(
     config: &KafkaSubscriberConfig,
-    msk_iam: Option<&AuthConfig>,
+    connector: &Connector,
 ) -> Result<Progress, SubscribeError> {
-    let admin = connect(config, msk_iam).await?.admin();
+    let admin = connect(config, connector).await?.admin();
     let topics = fetch_topics(&admin, config).await?;
     let offsets = read_offsets(&admin, config, &topics, config.connection.connect_timeout).await?;
 

@@ -18,7 +18,6 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use krafka::admin::{AdminClient, OffsetSpec};
-use krafka::auth::AuthConfig;
 use krafka::consumer::{
     AutoOffsetReset, Consumer, ConsumerBuilder, IsolationLevel, PartitionAssignmentStrategy, TopicPartition,
 };
@@ -31,6 +30,7 @@ use super::config::{KafkaSubscriberConfig, MAX_POLL_INTERVAL};
 use super::entrance::{JoinAdvice, JoinDelay};
 use super::offsets::{self, Topics};
 use super::positions::{self, Assignments, Positions};
+use crate::connection::{Connector, known_addresses};
 
 /// How long an empty poll waits for a record.
 const POLL_TIMEOUT: Duration = Duration::from_secs(1);
@@ -55,6 +55,7 @@ pub(super) struct Member {
     consumer: Consumer,
     /// Has its own connections, so that its requests never queue behind a consumer request that waits for a rebalance.
     admin: AdminClient,
+    connector: Arc<Connector>,
     /// Each topic's ID and partition count when this member joined.
     topics: Topics,
     next_topic_check: Instant,
@@ -76,17 +77,17 @@ impl Member {
     /// `start` decides where a group without offsets begins.
     pub(super) async fn join(
         config: &KafkaSubscriberConfig,
-        msk_iam: Option<&AuthConfig>,
+        connector: &Arc<Connector>,
         start: &Start,
     ) -> Result<Self, SubscribeError> {
-        let admin = cluster::connect(config, msk_iam).await?.admin();
+        let admin = cluster::connect(config, connector).await?.admin();
         let topics = cluster::fetch_topics(&admin, config).await?;
         if config.start_from_now || *start == Start::Deferred || start.is_past_beginning() {
             cluster::start_new_group(&admin, config, &topics, start).await?;
         }
 
         // The consumer gets a second client, so that it does not share the connections of `admin`.
-        let client = cluster::connect(config, msk_iam).await?;
+        let client = cluster::connect(config, connector).await?;
         let assignments = Arc::<Assignments>::default();
         let builder = consumer_builder(&client, config, Arc::clone(&assignments));
         let consumer = with_join_timeout(Box::pin(builder.build()), config).await?;
@@ -101,6 +102,7 @@ impl Member {
         let member = Self {
             consumer,
             admin,
+            connector: Arc::clone(connector),
             topics,
             next_topic_check: Instant::now(),
             buffered: VecDeque::new(),
@@ -209,6 +211,8 @@ impl Member {
             let refresh = Box::pin(self.consumer.fetch_metadata(Some(topic)));
             with_timeout(refresh, config.connection.confirm_timeout, "cannot look up the partitions' leaders").await?;
         }
+
+        self.connector.remember(Box::pin(known_addresses(&self.consumer)).await);
         Ok(())
     }
 

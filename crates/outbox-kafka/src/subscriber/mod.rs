@@ -13,6 +13,7 @@ mod offsets;
 mod positions;
 
 use std::fmt;
+use std::sync::Arc;
 
 use async_trait::async_trait;
 use bytes::Bytes;
@@ -27,6 +28,7 @@ use outbox_core::{
 pub use self::config::{DEFAULT_SESSION_TIMEOUT, KafkaSubscriberConfig};
 use self::member::{Member, MemberProgress};
 use crate::config::SaslMechanism;
+use crate::connection::Connector;
 use crate::provision::provision;
 use crate::receive;
 
@@ -51,7 +53,7 @@ use crate::receive;
 /// subscriber therefore delays joining, which starts a rebalance, until then.
 pub struct KafkaSubscriber {
     config: KafkaSubscriberConfig,
-    msk_iam: Option<AuthConfig>,
+    connector: Arc<Connector>,
     /// `None` until the first receive, and after leaving the group.
     member: Option<Member>,
     closed: bool,
@@ -98,7 +100,8 @@ impl KafkaSubscriber {
         config.topics.sort();
         config.topics.dedup();
 
-        Ok(Self { config, msk_iam, member: None, closed: false, keeps_originals: false, start: Start::default() })
+        let connector = Arc::new(Connector::new(msk_iam));
+        Ok(Self { config, connector, member: None, closed: false, keeps_originals: false, start: Start::default() })
     }
 
     /// Leaves the group, which discards the member's positions and buffered records.
@@ -124,7 +127,7 @@ impl Subscriber for KafkaSubscriber {
         let member = match &mut self.member {
             Some(member) => member,
             None => {
-                let member = Box::pin(Member::join(&self.config, self.msk_iam.as_ref(), &self.start)).await?;
+                let member = Box::pin(Member::join(&self.config, &self.connector, &self.start)).await?;
                 self.member.insert(member)
             }
         };
@@ -187,7 +190,7 @@ impl Subscriber for KafkaSubscriber {
         }
 
         // Without a member, describe the group from outside.
-        Box::pin(cluster::progress(&self.config, self.msk_iam.as_ref())).await
+        Box::pin(cluster::progress(&self.config, &self.connector)).await
     }
 
     fn set_start(&mut self, start: Start) {
@@ -203,11 +206,11 @@ impl Subscriber for KafkaSubscriber {
     }
 
     async fn check_subscription(&mut self) -> Result<(), SubscribeError> {
-        Box::pin(cluster::check_topics(&self.config, self.msk_iam.as_ref())).await
+        Box::pin(cluster::check_topics(&self.config, &self.connector)).await
     }
 
     async fn provision(&mut self, mode: Provision) -> Result<Vec<BrokerObject>, ProvisionError> {
-        let admin = Box::pin(cluster::connect(&self.config, self.msk_iam.as_ref()))
+        let admin = Box::pin(cluster::connect(&self.config, &self.connector))
             .await
             .map_err(|error| ProvisionError::new(error.to_string()))?
             .admin();

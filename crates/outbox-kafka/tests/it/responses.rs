@@ -344,3 +344,23 @@ async fn close_returns_while_acknowledgements_are_outstanding() {
         assert_eq!(error(&outcome).kind(), ErrorKind::Unconfirmed, "{outcome:?}");
     }
 }
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn delivery_resumes_after_an_outage_although_the_only_bootstrap_server_has_gone() {
+    let cluster = FakeBroker::start_cluster(2).await.unwrap();
+    assert!(cluster.create_topic(TOPIC, 1) && cluster.set_leader(TOPIC, 0, 0));
+    let config = KafkaConfig::new(cluster.broker_addr(1).unwrap().to_string()).with_topic(TOPIC);
+    let publisher = connect(config.with_confirm_timeout(SHORT).with_connect_timeout(SHORT));
+    deliver_in_order(&publisher, &events(1)).await;
+
+    // A failed check discards the client.
+    cluster.crash(1);
+    cluster.crash(0);
+    until(|| async { publisher.check().await.is_err() }).await;
+    assert!(publisher.check().await.is_err());
+
+    cluster.restart(0);
+    let before = stored(&cluster);
+    deliver_in_order(&publisher, &events(1)).await;
+    assert!(stored(&cluster) > before);
+}

@@ -41,3 +41,21 @@ async fn subscriber_moves_on_from_a_leader_that_has_died() {
     assert!(cluster.set_leader("orders", 0, 0));
     send_and_receive().await;
 }
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn subscriber_joins_although_the_only_bootstrap_server_has_gone() {
+    let cluster = FakeBroker::start_cluster(2).await.unwrap();
+    assert!(cluster.create_topic("orders", 1) && cluster.set_leader("orders", 0, 0));
+    cluster.set_group_coordinator("billing", 0);
+    let [survivor, bootstrap] = [0, 1].map(|node| cluster.broker_addr(node).unwrap().to_string());
+    deliver_in_order(&connect(new_config(&survivor).with_topic("orders")), &events(1)).await;
+
+    // Each use of the cluster, until the subscriber has joined, connects a new client.
+    let config = KafkaSubscriberConfig::new(&bootstrap, "orders", "billing").with_connection(new_config(&bootstrap));
+    let mut subscriber = KafkaSubscriber::connect(config).unwrap();
+    subscriber.check_subscription().await.unwrap();
+
+    cluster.crash(1);
+    let receiving = async { while !subscriber.receive(10).await.is_ok_and(|batch| !batch.is_empty()) {} };
+    guarded("the event is received", receiving).await;
+}
