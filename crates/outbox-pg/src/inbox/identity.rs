@@ -127,6 +127,11 @@ impl EventIdentity {
         self.parts().as_flattened().to_vec()
     }
 
+    /// Returns the creation time in microseconds if the ID is nil, for which it is compared.
+    pub(super) const fn compared_time(&self) -> Option<i64> {
+        if self.is_unset() { self.created_at } else { None }
+    }
+
     pub(super) const fn id(&self) -> EventId {
         self.id
     }

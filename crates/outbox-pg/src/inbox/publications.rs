@@ -3,12 +3,14 @@
 
 use std::time::{Duration, SystemTime};
 
+use futures_util::TryStreamExt as _;
 use outbox_core::EventId;
 use sqlx::postgres::{PgArguments, PgRow};
 use sqlx::{AssertSqlSafe, Executor as _, PgConnection, PgTransaction, Row as _};
 
+use super::identity::EventIdentity;
 use crate::SchemaName;
-use crate::admin::operator::{Selector, begin_looking as begin_read_only, system_time};
+use crate::admin::operator::{Selector, begin_read_only, system_time};
 use crate::db::error::QueryError;
 use crate::db::statement;
 
@@ -41,8 +43,13 @@ impl<'a> Publications<'a> {
     /// # Errors
     /// Returns the database error.
     pub async fn next_page(&mut self) -> sqlx::Result<Vec<Publication>> {
-        let rows = self.0.fetch_all(sqlx::raw_sql(include_str!("sql/verify_fetch.sql"))).await?;
-        rows.iter().map(Publication::decode).collect()
+        // A row may have a payload, so the rows are decoded one at a time.
+        let mut rows = self.0.fetch(sqlx::raw_sql(include_str!("sql/verify_fetch.sql")));
+        let mut page = Vec::new();
+        while let Some(row) = rows.try_next().await? {
+            page.push(Publication::decode(&row)?);
+        }
+        Ok(page)
     }
 }
 
@@ -63,13 +70,21 @@ pub struct Publication {
     ///
     /// A replay replaces `published_at`, so this is the best estimate of when the event was first published.
     pub replayed_from: Option<SystemTime>,
+    /// What an inbox compares of it.
+    pub identity: EventIdentity,
 }
 
 impl Publication {
     /// Decodes a row of the cursor in `verify_declare.sql`.
     fn decode(row: &PgRow) -> sqlx::Result<Self> {
+        let event_id = EventId::from_uuid(row.try_get(0)?);
+        let names: [&str; 3] = [row.try_get(1)?, row.try_get(2)?, row.try_get(3)?];
+        let created_at = system_time(row.try_get(6)?);
+        let payload: Vec<u8> = row.try_get(7)?;
+
         Ok(Self {
-            event_id: EventId::from_uuid(row.try_get(0)?),
+            event_id,
+            identity: EventIdentity::new(event_id, names, Some(created_at), &payload),
             aggregate_type: row.try_get(1)?,
             aggregate_id: row.try_get(2)?,
             event_type: row.try_get(3)?,

@@ -8,13 +8,12 @@ use sqlx::postgres::PgRow;
 use sqlx::{AssertSqlSafe, FromRow, PgConnection, Row as _};
 use uuid::Uuid;
 
-use super::identity::EventIdentity;
 use super::inbox_queries::with_both_schemas;
 use super::publications::Publication;
 use super::row::column;
 use super::{Inbox, MIN_RETENTION};
 use crate::SchemaName;
-use crate::admin::operator::{begin_looking as begin_read_only, micros, system_time};
+use crate::admin::operator::{begin_read_only, micros, system_time};
 use crate::db::error::QueryError;
 use crate::db::{session, sqlstate, statement};
 
@@ -99,14 +98,14 @@ impl Receipts {
         events: &[Publication],
         period: &Range<SystemTime>,
     ) -> sqlx::Result<Lookup> {
-        let identities: Vec<Option<EventIdentity>> = events.iter().map(identity).collect();
         let query = statement::query(AssertSqlSafe(self.inbox.sql(include_str!("sql/verify_absent.sql"))))
             .bind(&self.consumer)
             .bind(micros(period.start))
             .bind(micros(period.end))
             .bind(event_ids(events))
-            .bind(column(&identities, |event| event.as_ref().map(EventIdentity::fingerprint)))
-            .bind(column(&identities, |event| event.map(|event| event.derived_id().as_uuid())));
+            .bind(column(events, |event| event.identity.fingerprint()))
+            .bind(column(events, |event| event.identity.derived_id().as_uuid()))
+            .bind(column(events, |event| event.identity.compared_time()));
         let row: LookupRow = session::fetch_one(conn, query).await?;
 
         Ok(Lookup {
@@ -149,13 +148,6 @@ pub struct Lookup {
     pub absent: HashSet<usize>,
     /// How many of the others the consumer received in the period.
     pub received_in_period: u64,
-}
-
-/// Returns `None` if the ID is nil. Only its payload would identify such an event, so it is looked up by ID alone.
-fn identity(event: &Publication) -> Option<EventIdentity> {
-    let names = [event.aggregate_type.as_str(), event.aggregate_id.as_str(), event.event_type.as_str()];
-    let identity = EventIdentity::new(event.event_id, names, None, &[]);
-    if identity.is_unset() { None } else { Some(identity) }
 }
 
 fn event_ids(events: &[Publication]) -> Vec<Uuid> {

@@ -8,11 +8,12 @@ use outbox_core::wire::Received;
 use outbox_core::{Delivery, EventId, NewEvent, Payload};
 use outbox_fixtures::tier::workload;
 use outbox_pg::SchemaName;
-use outbox_pg::inbox::verify::{Publication, Receipts};
+use outbox_pg::inbox::verify::{Publications, Receipts};
 use outbox_pg::inbox::{
     Arrival, DEFAULT_RETENTION, EventIdentity, Inbox, InboxError, Incoming, LocalQueue, MIN_RETENTION, Replicas,
     SchemaClaim,
 };
+use outbox_pg::operator::Selector;
 use sqlx::{Connection, PgConnection};
 use tokio::sync::Barrier;
 use tokio::task::JoinSet;
@@ -193,25 +194,56 @@ async fn event_is_a_duplicate_only_if_its_aggregate_and_type_match() {
 }
 
 #[tokio::test]
-async fn verification_finds_the_missing_one_of_the_events_with_one_id() {
-    let (_database, mut conn) = prepared("inbox_verify_shared").await;
-    let id = Uuid::new_v4();
-    for order in ["1", "3"] {
-        assert_eq!(accept(&mut conn, "billing", &received(id, ["order", order, "placed"], 0)).await, Arrival::First);
+async fn verification_finds_the_missing_ones_of_the_events_with_one_id() {
+    let database = Database::migrated("inbox_verify_shared");
+    let mut conn = database.connect().await;
+    Inbox::default().create(&mut conn).await.unwrap();
+    let (shared, nil) = (Uuid::new_v4(), Uuid::nil());
+
+    // Each event has its ID, its order, its payload, the second of its creation and whether it arrives.
+    let events = [
+        (shared, "1", 0, 1, true),
+        (shared, "2", 0, 1, false),
+        (shared, "3", 0, 1, true),
+        (nil, "1", 0, 1, true),
+        (nil, "2", 0, 1, false),
+        (nil, "1", 1, 1, false),
+        (nil, "1", 0, 2, false),
+        (nil, "1", 2, 3, true),
+    ];
+    for (index, (id, order, payload, second, arrives)) in events.into_iter().enumerate() {
+        let publish = format!(
+            "INSERT INTO outbox.history (id, event_id, aggregate_type, aggregate_id, event_type, payload, created_at,
+                                         attempts, published_at)
+             VALUES ({index}, '{id}', 'order', '{order}', 'placed', '{payload}', to_timestamp({second}), 0,
+                     to_timestamp({index}))"
+        );
+        run(&mut conn, &publish).await.unwrap();
+        if arrives {
+            let mut event = received(id, ["order", order, "placed"], payload);
+            event.created_at = Some(SystemTime::UNIX_EPOCH + Duration::from_secs(second));
+            assert_eq!(accept(&mut conn, "billing", &event).await, Arrival::First);
+        }
     }
 
-    let now = SystemTime::now();
-    let published = ["1", "2", "3"].map(|order| Publication {
-        event_id: id.into(),
-        aggregate_type: "order".to_owned(),
-        aggregate_id: order.to_owned(),
-        event_type: "placed".to_owned(),
-        published_at: now,
-        replayed_from: None,
-    });
+    let mut producer = database.connect().await;
+    let (schema, all) = (SchemaName::default(), Selector::default());
+    let mut history = Publications::open(&mut producer, &schema, &all, Duration::from_secs(300)).await.unwrap();
+    let mut published = history.next_page().await.unwrap();
+    published.sort_by_key(|event| event.published_at);
     let receipts = Receipts::find(&mut conn, "billing".to_owned()).await.unwrap();
-    let lookup = receipts.look_up(&mut conn, &published, &(SystemTime::UNIX_EPOCH..now)).await.unwrap();
-    assert_eq!(Vec::from_iter(lookup.absent), [1]);
+    let period = SystemTime::UNIX_EPOCH..SystemTime::now();
+
+    let lookup = receipts.look_up(&mut conn, &published, &period).await.unwrap();
+    assert_eq!(lookup.absent, [1, 4, 5, 6].into());
+
+    // The inbox drops every older event for an entry of 0.1.9.
+    let released = format!(
+        "UPDATE inbox.processed_events SET fingerprint = NULL, processed_at = to_timestamp(1) WHERE event_id = '{nil}'"
+    );
+    run(&mut conn, &released).await.unwrap();
+    let lookup = receipts.look_up(&mut conn, &published, &period).await.unwrap();
+    assert_eq!(lookup.absent, [1, 6].into());
 }
 
 #[tokio::test]

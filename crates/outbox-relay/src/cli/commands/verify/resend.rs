@@ -1,6 +1,6 @@
 //! Writes the command that sends missing events again. Pure.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeSet, HashSet};
 use std::time::Duration;
 
 use outbox_core::rfc3339_micros;
@@ -29,7 +29,12 @@ pub(super) fn command(flags: &[Flag], filter: &Filter, tally: &Tally, consumer: 
         flags.extend(filter.event_types().into_iter().map(|name| Flag::new("event-type", name)));
         flags.extend(filter.route.iter().map(|route| Flag::new("route", route)));
     } else {
-        flags.extend(tally.overdue_events.iter().map(|event| Flag::new("event-id", event.event_id.to_string())));
+        let mut named = HashSet::new();
+        for event in &tally.overdue_events {
+            if named.insert(event.event_id) {
+                flags.push(Flag::new("event-id", event.event_id.to_string()));
+            }
+        }
     }
 
     flags.push(Flag::new("reason", format!("missing in {consumer}")));
