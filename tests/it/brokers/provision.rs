@@ -252,8 +252,11 @@ async fn unsafe_nats_stream_and_uncaptured_sample_are_reported() {
     let base = RelayConfig::new(&db.url()).with("route.0.nats.url", &server.url());
     let topic = |template: &str| base.clone().with("route.0.nats.topic", template);
     let config = topic("events.{event_type:tokens}");
-    let text = call(&config, &["check", "--connect"], 0);
-    for part in ["`EVENTS`: it has memory storage", "max_msgs deletes unread events", "subject `events.order.placed`"] {
+    assert!(call(&config, &["check", "--connect"], 1).contains("accept it with --allow-unsafe"));
+    let text = call(&config, &["check", "--connect", "--allow-unsafe"], 0);
+    for part in
+        ["`EVENTS` is unsafe: it has memory storage", "max_msgs deletes unread events", "subject `events.order.placed`"]
+    {
         assert!(text.contains(part), "{part}: {text}");
     }
     assert!(call(&topic("events.order"), &["provision", "--apply"], 1).contains("does not capture `events.order`"));
@@ -329,7 +332,7 @@ async fn kafka_template_needs_a_list_of_topics_and_compaction_is_reported() {
     assert!(call(&replicated, &["provision", "--apply"], 1).contains("lower `replicas`"));
     let text = call(&config, &["provision", "--apply"], 1);
     assert!(text.contains(".order`: partitions 2, replicas 1") && text.contains("1 partitions instead of 2"), "{text}");
-    let text = call(&config, &["check", "--connect"], 0);
+    let text = call(&config, &["check", "--connect"], 1);
     assert!(
         text.contains("it is compacted") && text.contains("after only 1s") && !text.contains("cannot be used"),
         "{text}"

@@ -43,7 +43,7 @@ async fn source_on_another_teams_nats_stream_gets_only_warnings_about_receiving(
             .with("route.0.url", &format!("{}?topic=events.{{event_type}}{options}", server.url()))
     };
     expect(call(&route("&duplicate_window=1m&max_age=1h"), "provision --apply --allow-unsafe"), 0, &[]);
-    expect(call(&route(""), "check --connect"), 0, &["its duplicate window is shorter"]);
+    expect(call(&route(""), "check --connect --allow-unsafe"), 0, &["its duplicate window is shorter"]);
 
     let source = RelayConfig::new(&db.url())
         .with("consumer.0.name", "billing")
@@ -53,5 +53,5 @@ async fn source_on_another_teams_nats_stream_gets_only_warnings_about_receiving(
     let (code, text) = call(&source, "check --connect");
 
     assert!(!text.contains("duplicate window"), "{text}");
-    expect((code, text), 0, &["max_age deletes unread events after only 1h"]);
+    expect((code, text), 1, &["source: error: stream `EVENTS` is unsafe: max_age deletes unread events after only 1h"]);
 }

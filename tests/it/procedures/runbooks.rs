@@ -80,6 +80,7 @@ fn filled(command: &str, event_id: &str) -> String {
     command
         // The queues of tests expire, which is unsafe.
         .replace(" provision", " provision --allow-unsafe")
+        .replace(" --connect", " --connect --allow-unsafe")
         .replace("EVENT_ID", event_id)
         .replace("NAME", outbox)
         .replace("QUEUE", "partner")

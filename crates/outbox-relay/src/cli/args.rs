@@ -157,6 +157,9 @@ pub(crate) enum Command {
         /// Print each effective value and its source, with secrets redacted
         #[arg(long)]
         show: bool,
+        /// Only warn of a broker setting that can lose or reorder events
+        #[arg(long, requires = "connect")]
+        allow_unsafe: bool,
     },
 
     /// Show backlog, relay ownership and delivery problems

@@ -204,7 +204,9 @@ async fn run(
         Command::Migrate(Migrate::Status) => migrate::status(selection, output).await,
         Command::Migrate(Migrate::Sql(args)) => migrate_sql::sql(selection, &args, output),
         Command::Migrate(Migrate::Roles(args)) => migrate_sql::roles(selection, &args, output),
-        Command::Check { connect, show } => check::run(selection, check::Options { connect, show }, output).await,
+        Command::Check { connect, show, allow_unsafe } => {
+            check::run(selection, check::Options { connect, show, accepts_risks: allow_unsafe }, output).await
+        }
         Command::Provision { apply, grow, allow_unsafe } => {
             // clap refuses `--apply` together with `--grow`.
             let mode = match (apply, grow) {

@@ -140,7 +140,7 @@ async fn check_warns_of_an_asynchronous_standby_with_rabbitmq() {
     const WARNING: &str = "a database failover can lose received events";
     let (subscription, mut db) = (Subscription::provision("rabbitmq").await, Database::own().await);
     let config = printing(&db, &subscription);
-    let warns = || call(&config, &["check", "--connect"], 0).contains(WARNING);
+    let warns = || call(&config, &["check", "--connect", "--allow-unsafe"], 0).contains(WARNING);
     assert!(!warns());
     let primary = db.authority();
     let _standby = block_in_place(|| db.server().start_standby(&primary).unwrap());

@@ -12,20 +12,34 @@ use crate::admin::check::{Finding, Grade};
 use crate::cli::settings::DestinationSettings;
 use crate::cli::settings::table::Support;
 
-/// Returns a destination's warnings, followed by whether it is reachable.
-pub(super) async fn check(destination: &DestinationSettings, publisher: &dyn Publisher) -> Vec<Finding> {
+/// Returns the findings about a destination's server and objects, followed by whether it is reachable. An unsafe
+/// setting has the grade `risk`.
+pub(super) async fn check(destination: &DestinationSettings, publisher: &dyn Publisher, risk: Grade) -> Vec<Finding> {
     match check_health(destination, publisher).await {
-        Ok(mut warnings) => {
-            warnings.extend(setup_warnings(destination, publisher).await);
-            findings(destination, &warnings, None)
+        Ok(warnings) => {
+            let mut remarks: Vec<Remark> = warnings.into_iter().map(Remark::warning).collect();
+            remarks.extend(setup_remarks(destination, publisher, risk).await);
+            findings(destination, &remarks, None)
         }
         // The broker was reached, so list its objects. A missing one may explain the error.
         Err(error) if error.kind() == ErrorKind::Misconfigured => {
-            let mut warnings = object_warnings(publisher.provision(Provision::Inspect).await);
-            warnings.retain(|warning| !warning.ends_with(&error.report()));
-            findings(destination, &warnings, Some(&error))
+            let mut remarks = object_remarks(publisher.provision(Provision::Inspect).await, risk);
+            remarks.retain(|remark| !remark.text.contains(&error.report()));
+            findings(destination, &remarks, Some(&error))
         }
         Err(error) => findings(destination, &[], Some(&error)),
+    }
+}
+
+/// A finding without the name of its destination or source.
+pub(super) struct Remark {
+    pub(super) grade: Grade,
+    pub(super) text: String,
+}
+
+impl Remark {
+    const fn warning(text: String) -> Self {
+        Self { grade: Grade::Warning, text }
     }
 }
 
@@ -43,23 +57,25 @@ async fn check_health(
     }
 }
 
-/// Warns about a reachable destination's objects and, if none of them is missing, about its sample topic.
-async fn setup_warnings(destination: &DestinationSettings, publisher: &dyn Publisher) -> Vec<String> {
+/// Reports on a reachable destination's objects and, if none of them is missing, on its sample topic.
+async fn setup_remarks(destination: &DestinationSettings, publisher: &dyn Publisher, risk: Grade) -> Vec<Remark> {
     let inspected = publisher.provision(Provision::Inspect).await;
     let lacks_objects =
         inspected.as_ref().is_ok_and(|objects| objects.iter().any(|object| object.state == ObjectState::Missing));
 
-    let mut warnings = object_warnings(inspected);
+    let mut remarks = object_remarks(inspected, risk);
     if !lacks_objects {
-        warnings.extend(unusable_sample_topic(destination, publisher).await);
+        remarks.extend(unusable_sample_topic(destination, publisher).await.map(Remark::warning));
     }
-    warnings
+    remarks
 }
 
-fn findings(destination: &DestinationSettings, warnings: &[String], error: Option<&PublishError>) -> Vec<Finding> {
+fn findings(destination: &DestinationSettings, remarks: &[Remark], error: Option<&PublishError>) -> Vec<Finding> {
     let label = destination.label();
-    let mut findings: Vec<Finding> =
-        warnings.iter().map(|text| Finding::new("broker", Grade::Warning, format!("{label}: {text}"))).collect();
+    let mut findings: Vec<Finding> = remarks
+        .iter()
+        .map(|Remark { grade, text }| Finding::new("broker", *grade, format!("{label}: {text}")))
+        .collect();
 
     findings.push(match error {
         None => Finding::new("broker", Grade::Ok, format!("{label}: the destination is reachable")),
@@ -71,18 +87,24 @@ fn findings(destination: &DestinationSettings, warnings: &[String], error: Optio
     findings
 }
 
-/// Warns about missing objects and unsafe or different settings. A failed lookup gives no warning, because a relay's
-/// login need not be allowed one.
-pub(super) fn object_warnings(inspected: Result<Vec<BrokerObject>, ProvisionError>) -> Vec<String> {
-    let mut warnings = Vec::new();
+/// Reports missing objects and different settings, and unsafe ones with the grade `risk`. A failed lookup gives no
+/// remark, because a relay's login need not be allowed one.
+pub(super) fn object_remarks(inspected: Result<Vec<BrokerObject>, ProvisionError>, risk: Grade) -> Vec<Remark> {
+    let remedy = if risk == Grade::Error { "; change that, or accept it with --allow-unsafe" } else { "" };
+
+    let mut remarks = Vec::new();
     for object in inspected.unwrap_or_default() {
         if object.state == ObjectState::Missing {
-            warnings.push(format!("{object} is missing; run `outbox-relay provision --apply`"));
+            remarks.push(Remark::warning(format!("{object} is missing; run `outbox-relay provision --apply`")));
         }
-        warnings.extend(object.risks.iter().map(|risk| format!("{object}: {risk}")));
-        warnings.extend(object.differences.iter().map(|difference| format!("{object} differs: {difference}")));
+        for setting in &object.risks {
+            remarks.push(Remark { grade: risk, text: format!("{object} is unsafe: {setting}{remedy}") });
+        }
+        for difference in &object.differences {
+            remarks.push(Remark::warning(format!("{object} differs: {difference}")));
+        }
     }
-    warnings
+    remarks
 }
 
 /// Renders a sample topic from values that contain dots, to show how they are escaped before any event is sent.

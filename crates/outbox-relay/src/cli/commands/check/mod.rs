@@ -25,6 +25,7 @@ const MAX_NAMES: usize = 5;
 pub(crate) struct Options {
     pub(crate) connect: bool,
     pub(crate) show: bool,
+    pub(crate) accepts_risks: bool,
 }
 
 pub(crate) async fn run(selection: &Selection<'_>, options: Options, output: Output) -> Result<(), CommandError> {
@@ -37,11 +38,12 @@ pub(crate) async fn run(selection: &Selection<'_>, options: Options, output: Out
     findings.extend(sample_topics(&destinations, &publishers));
 
     if options.connect {
+        let risk = if options.accepts_risks { Grade::Warning } else { Grade::Error };
         findings.extend(Box::pin(database::check(selection)).await?);
-        findings.extend(check_sources(selection).await?);
+        findings.extend(check_sources(selection, risk).await?);
         for (destination, publisher) in destinations.iter().zip(&publishers) {
             if destination.broker.delivers() {
-                findings.extend(broker::check(destination, publisher.as_ref()).await);
+                findings.extend(broker::check(destination, publisher.as_ref(), risk).await);
             }
         }
     }
@@ -143,7 +145,7 @@ fn sample_topics(destinations: &[&DestinationSettings], publishers: &[Arc<dyn Pu
 }
 
 /// Checks each consumer's subscriptions, and the objects that they need at their brokers.
-async fn check_sources(selection: &Selection<'_>) -> Result<Vec<Finding>, CommandError> {
+async fn check_sources(selection: &Selection<'_>, risk: Grade) -> Result<Vec<Finding>, CommandError> {
     let mut findings = Vec::new();
     for outbox in selection.known() {
         let Some(consumer) = outbox.consumer() else { continue };
@@ -153,8 +155,8 @@ async fn check_sources(selection: &Selection<'_>) -> Result<Vec<Finding>, Comman
 
             let subscriber = source::subscriber(source)?;
             let inspected = source::provision(selection.settings, outbox, subscriber, Provision::Inspect).await;
-            for warning in broker::object_warnings(inspected) {
-                findings.push(Finding::new("source", Grade::Warning, warning));
+            for remark in broker::object_remarks(inspected, risk) {
+                findings.push(Finding::new("source", remark.grade, remark.text));
             }
         }
     }
