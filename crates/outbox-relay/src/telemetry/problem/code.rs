@@ -112,8 +112,9 @@ codes! {
         "Finish the deploy. After a rollback, `outbox-relay handlers list` gives the command that turns them into dead \
          letters to redrive later.";
     IdsShared = "ids_shared", Warning, "Different events share an ID",
-        "These were kept, but others may be dropped as duplicates. Set the mapping's `event_id` to a unique field or \
-         to the position. If the messages have copies of the relay's headers, also set `always = true` there.";
+        "These were kept, but events that also share their aggregate and type may be dropped as duplicates. Have the \
+         producer give each event its own ID. With a mapping, set `event_id` to a unique field or to the position, and \
+         `always = true` if the messages have copies of the relay's headers.";
     LocalQueueFull = "local_queue_full", Warning, "A consumer's local queue is full",
         "Fix the handler, or retry or skip the events that hold it up; `outbox-relay events list` shows why they wait. \
          Receiving then resumes automatically.";
