@@ -34,6 +34,14 @@ pub(crate) async fn sync_warning(connection: &Connection) -> Option<String> {
         .then(|| format!("events wait, because Redis has `appendfsync no`; {SYNC_REMEDY}, or {ACCEPT_LOSS}"))
 }
 
+/// Returns a warning if the server has replicas. Call it if the publisher waits for none.
+pub(crate) async fn replica_warning(connection: &Connection) -> Option<String> {
+    let info: String = connection.query(redis::cmd("INFO").arg("replication")).await.ok()?;
+    let replicas = info.lines().find_map(|line| line.strip_prefix("connected_slaves:"))?;
+    (replicas != "0")
+        .then(|| "Redis has replicas, so a failover can lose acknowledged events; set wait_replicas".to_owned())
+}
+
 /// Waits until the connection's writes are as durable as configured: synced to disk, received by replicas, or both.
 ///
 /// Fails with `error_kind` if that takes too long or the connection fails.

@@ -13,7 +13,7 @@ use tokio::time::timeout;
 use crate::batch::{Batch, Order, stream_of};
 use crate::config::RedisConfig;
 use crate::connection::Connection;
-use crate::durability::sync_warning;
+use crate::durability::{replica_warning, sync_warning};
 use crate::error::{closed, timed_out};
 use crate::pool::Pool;
 use crate::script;
@@ -39,7 +39,7 @@ impl RedisPublisher {
     }
 
     /// Lists risks that [`Publisher::check`] tolerates: an eviction policy that this user cannot read and, if the user
-    /// may look, `appendfsync no` and a cluster with several shards.
+    /// may look, `appendfsync no`, replicas without `wait_replicas` and a cluster with several shards.
     ///
     /// # Errors
     /// Returns the same errors as [`Publisher::check`].
@@ -54,6 +54,9 @@ impl RedisPublisher {
         }
         if self.config.wait_aof {
             warnings.extend(timeout(self.config.timeout, sync_warning(&connection)).await.unwrap_or_default());
+        }
+        if self.config.wait_replicas == 0 {
+            warnings.extend(timeout(self.config.timeout, replica_warning(&connection)).await.unwrap_or_default());
         }
         if let Some(shards) = shards
             && shards != "1"

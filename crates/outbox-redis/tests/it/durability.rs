@@ -85,6 +85,8 @@ async fn wait_replicas_acknowledges_only_replicated_events() {
     let config = new_config(&url, "orders").with_wait_replicas(1);
     let publisher = connect(config.clone());
     assert_eq!(duplicates(&publisher, &sent[..1]).await, [false]);
+    assert!(publisher.warnings().await.unwrap().is_empty());
+    assert!(connect(new_config(&url, "orders")).warnings().await.unwrap()[0].contains("set wait_replicas"));
 
     replica.pause().unwrap();
     assert_resend_is_unconfirmed(&config, &sent[1..]).await;
