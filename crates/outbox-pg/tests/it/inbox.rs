@@ -354,7 +354,7 @@ async fn schema_is_refused_only_if_name_subscription_and_handler_all_differ() {
     let (_database, mut conn) = prepared("inbox_schema_claims").await;
     let billing = ["billing", r#"queue "a,{b}""#, "/bill"];
     let shipping = ["shipping", "queue c", "/ship"];
-    // A replica of 0.1.4 claims only its subscription.
+    // A claim of only the subscription, as 0.1.4 stored it.
     let released = Replicas::new(&Inbox::default());
     run(&mut conn, "CREATE SCHEMA outbox").await.unwrap();
     outbox_pg::inbox::ConsumerMigrations::new(Inbox::default(), Default::default()).apply(&mut conn).await.unwrap();

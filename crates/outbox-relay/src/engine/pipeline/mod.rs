@@ -408,7 +408,6 @@ impl<'a> Pipeline<'a> {
         report.locked = self.cx.reporter.locked_events() as u64;
         report.isolates_crash = self.has_crash_suspect();
         report.paused_topics = self.dispatch.paused_topic_reasons().take(RouteReport::MAX_TOPICS).collect();
-        // The field is optional only because older relays do not report it.
         report.awaits_handler = self.dispatch.awaits_handler();
 
         self.yielding.fill_in_report(&self.dispatch.health(self.cx.now), &mut report);
