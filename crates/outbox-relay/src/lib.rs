@@ -45,7 +45,7 @@
 //! | Only handlers | `outbox_consumer::Consumer` |
 //! | A schema or database per tenant | Those in [`outboxes`] |
 //! | The binary's configuration and commands | `cli::Cli` |
-//! | Another store than PostgreSQL | [`Relay`], or [`Route`] for one route |
+//! | Another store than PostgreSQL | [`Relay`] |
 //!
 //! # Cargo features
 //!
@@ -122,7 +122,7 @@ pub mod cli;
 pub mod http;
 
 pub use config::{GroupRules, OnDead, Ordering, RouteConfig};
-pub use engine::{Relay, RelayBuilder, RelayHealth, Rest, Route, RouteError, RunError};
+pub use engine::{Relay, RelayBuilder, RelayHealth, Rest, RouteError, RunError};
 pub use observer::{Became, Failure, Observed, Observer};
 pub use outbox_core::{ConfigError, Errors, Filter, InvalidPattern, MessageTemplate, Pattern};
 #[cfg(feature = "postgres")]

@@ -16,7 +16,7 @@ use outbox_pg::operator::{Operator, Selector};
 use outbox_pg::{
     Outbox, Partition, PgConfig, PgStore, Retention, SchemaName, blocked, history, migrate, retention, status,
 };
-use outbox_relay::{OnDead, Route};
+use outbox_relay::OnDead;
 use sqlx::{Connection as _, PgConnection};
 use tokio::task::JoinSet;
 use tokio_util::sync::CancellationToken;
@@ -24,7 +24,7 @@ use uuid::Uuid;
 
 use crate::fixtures::database::Database;
 use crate::fixtures::deadline::{is_full, pass, seconds, until};
-use crate::fixtures::embedded::{Embedded, config};
+use crate::fixtures::embedded::{Embedded, config, quiet_relay};
 use crate::fixtures::load::{self, Load, event};
 use crate::fixtures::recorder::Recorder;
 
@@ -82,10 +82,10 @@ async fn relays(url: String, number: usize, publisher: Arc<Flaky>, end: Cancella
         (config.retry_initial, config.retry_max) = (Duration::from_millis(5), Duration::from_millis(20));
         config.on_dead = if number.is_multiple_of(2) { OnDead::Block } else { OnDead::Continue };
         let store = Arc::new(PgStore::new(&PgConfig::new(url.as_str()), "moody").unwrap().with_history());
-        let route = Route::new(config, store, Arc::clone(&publisher) as Arc<dyn Publisher>).unwrap();
+        let relay = quiet_relay(store).publish(config, Arc::clone(&publisher)).build().unwrap();
         let shutdown = CancellationToken::new();
         let mut running = JoinSet::new();
-        running.spawn(route.run(shutdown.clone().cancelled_owned()));
+        running.spawn(relay.run(shutdown.clone().cancelled_owned()));
         let lifetime = Duration::from_millis(fastrand::u64(if is_full() { 2_000..8_000 } else { 1_000..4_000 }));
         tokio::select! {
             ended = running.join_next() => panic!("a relay exited unexpectedly: {ended:?}"),

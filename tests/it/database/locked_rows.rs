@@ -3,15 +3,13 @@
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering::Relaxed};
 
-use outbox_core::Publisher;
 use outbox_pg::{PgConfig, PgStore};
-use outbox_relay::Route;
 use outbox_testkit::memory::{MemoryPublisher, Scripted};
 use tokio_util::sync::CancellationToken;
 
 use crate::fixtures::database::{Database, run};
 use crate::fixtures::deadline::{is_full, seconds, until};
-use crate::fixtures::embedded::config;
+use crate::fixtures::embedded::{config, quiet_relay};
 use crate::fixtures::recorder::Recorder;
 
 /// Writes several windows of events while two rows are locked. Only the locked rows stay in the table.
@@ -34,9 +32,9 @@ async fn deliver_past_locked_rows(name: &str, keeps_history: bool) {
     let store = if keeps_history { store.with_history() } else { store };
     let mut config = config();
     config.window = 500;
-    let route = Route::new(config, Arc::new(store), Arc::clone(&recorder) as Arc<dyn Publisher>).unwrap();
-    let health = route.health();
-    let running = tokio::spawn(route.run(shutdown.clone().cancelled_owned()));
+    let relay = quiet_relay(Arc::new(store)).publish(config, Arc::clone(&recorder)).build().unwrap();
+    let health = relay.health().routes()[0].clone();
+    let running = tokio::spawn(relay.run(shutdown.clone().cancelled_owned()));
     for round in 1..=rounds {
         run(&mut conn, &fill(2_000)).await;
         recorder.wait_distinct(10 + round * 2_000).await;
@@ -87,9 +85,9 @@ async fn locked_retry_rows_delay_only_their_events() {
     (config.retry_initial, config.retry_max) = (seconds(1), seconds(1));
     (config.window, config.max_attempts) = (100, 1_000);
     let store = Arc::new(PgStore::new(&PgConfig::new(db.url()), "locked").unwrap());
-    let route = Route::new(config, store, Arc::clone(&publisher) as Arc<dyn Publisher>).unwrap();
-    let (health, shutdown) = (route.health(), CancellationToken::new());
-    let running = tokio::spawn(route.run(shutdown.clone().cancelled_owned()));
+    let relay = quiet_relay(store).publish(config, Arc::clone(&publisher)).build().unwrap();
+    let (health, shutdown) = (relay.health().routes()[0].clone(), CancellationToken::new());
+    let running = tokio::spawn(relay.run(shutdown.clone().cancelled_owned()));
     let (mut conn, mut operator) = (db.connect().await, db.connect().await);
     run(&mut conn, &fill("bad one ", 5)).await;
     until("five events have retry rows", || async { db.count("retries").await == 5 }).await;

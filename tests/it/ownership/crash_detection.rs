@@ -11,7 +11,6 @@ use outbox_core::{
     Store as _,
 };
 use outbox_pg::{PgConfig, PgStore, SchemaName, migrate};
-use outbox_relay::Route;
 use outbox_testkit::proxy::{FaultProxy, Mode};
 use outbox_testkit::services::postgres::{self, Pooler};
 use outbox_testkit::services::process::Identity;
@@ -219,9 +218,12 @@ async fn evicting_a_live_relay_causes_duplicates_but_no_reordering() {
         let mut config = embedded::config();
         config.lease = LEASE;
         config.publish_timeout = LEASE;
-        let route = Route::new(config, Arc::new(store(&PgConfig::new(url))), Arc::<Gate>::clone(&gate)).unwrap();
-        let health = route.health();
-        running.spawn(route.run(std::future::pending()));
+        let relay = embedded::quiet_relay(Arc::new(store(&PgConfig::new(url))))
+            .publish(config, Arc::<Gate>::clone(&gate))
+            .build()
+            .unwrap();
+        let health = relay.health().routes()[0].clone();
+        running.spawn(relay.run(std::future::pending()));
         until("the relay is publishing", async || gate.open.receiver_count() > 0).await;
         (gate, health)
     };

@@ -57,7 +57,6 @@ mod yielding;
 pub(crate) use self::executor::MAX_PROBE_TIMEOUT;
 pub use self::idle::Rest;
 pub use self::relay::{Relay, RelayBuilder, RelayHealth};
-pub use self::route::Route;
 pub use self::task::RunError;
 pub(crate) use self::task::panic_text;
 pub use self::validation::RouteError;

@@ -94,8 +94,11 @@ impl Relay {
         }
     }
 
-    /// Runs each route in its own task until `shutdown` completes, then stops them as described in [`Route::run`]. If a
-    /// route fails, the others are stopped before the error is returned.
+    /// Runs each route in its own task until `shutdown` completes. Each route then waits up to `shutdown_grace` for
+    /// acknowledgements, deletes the acknowledged events, releases its lease and closes its publisher. If a route fails,
+    /// the others are stopped before the error is returned.
+    ///
+    /// Requires a Tokio runtime with time enabled. Database and broker outages do not stop it.
     ///
     /// `shutdown` is any future: a signal, `cancelled_owned()` of a `CancellationToken`, or
     /// [`pending`](std::future::pending) for a relay that is never asked to stop.
@@ -104,7 +107,8 @@ impl Relay {
     /// Returns the [`RunError`] of the first route that failed.
     ///
     /// # Cancel safety
-    /// As [`Route::run`]: dropping the future stops all routes at once.
+    /// Dropping the future stops all routes at once. The next run may have to wait for their leases to expire, and
+    /// republishes the events that were in flight.
     pub async fn run(self, shutdown: impl Future<Output = ()>) -> Result<(), RunError> {
         run_with_shutdown(shutdown, |stop| self.run_until_cancelled(stop)).await
     }

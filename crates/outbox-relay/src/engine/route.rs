@@ -7,10 +7,7 @@ use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::sync::Arc;
 use std::time::Duration;
 
-use outbox_core::{
-    Activity, Buckets, ConfigError, Errors, InvalidRoutes, Lane, Ownership, Publisher, Routes, Selection, Store,
-    StoreErrorKind, Wakeup,
-};
+use outbox_core::{Activity, Buckets, Lane, Ownership, Publisher, Selection, Store, StoreErrorKind, Wakeup};
 use tokio::sync::Mutex;
 use tokio::time::{Instant, timeout};
 use tokio_util::sync::CancellationToken;
@@ -26,7 +23,7 @@ use super::lease::Lease;
 use super::pipeline::Pipeline;
 use super::quota::Quota;
 use super::report::ProblemSource;
-use super::task::{RunError, pause, run_with_shutdown};
+use super::task::{RunError, pause};
 use super::yielding::Yielding;
 use crate::config::Grouping;
 use crate::telemetry::{Reporter, RouteHealth};
@@ -42,11 +39,8 @@ const UNDO_MARKER_TIMEOUT: Duration = Duration::from_secs(3);
 const STORE_RETRY: Duration = Duration::from_millis(250);
 
 /// One outbox reader and one publisher.
-///
-/// A standalone route publishes every event that matches its filter. Use a [`Relay`](crate::Relay) to also promote
-/// scheduled events and report unrouted ones.
 #[derive(Debug)]
-pub struct Route {
+pub(super) struct Route {
     /// Holds the route's configuration, store and publisher, and runs the pipeline's calls to the latter two.
     executor: Arc<Executor>,
     selection: Selection,
@@ -62,26 +56,6 @@ pub struct Route {
 }
 
 impl Route {
-    /// Creates a route without connecting.
-    ///
-    /// # Errors
-    /// Returns all configuration errors.
-    pub fn new(
-        config: RouteConfig,
-        store: Arc<dyn Store>,
-        publisher: Arc<dyn Publisher>,
-    ) -> Result<Self, Errors<ConfigError>> {
-        config.validate()?;
-
-        let routes = Routes::new([(&config.name, config.filter.clone())]).map_err(filter_errors)?;
-        // `routes` was built from this route.
-        let selection = routes.selection(&config.name).expect("the only route has a selection");
-
-        let crash_isolation_lock = Arc::new(Mutex::new(()));
-        let tenant = None;
-        Ok(Self::from_validated(config, selection, store, publisher, crash_isolation_lock, tenant))
-    }
-
     /// Creates one of a relay's routes from a validated config.
     ///
     /// - `selection` says which events are the route's.
@@ -134,15 +108,13 @@ impl Route {
     }
 
     /// Replaces polling with a custom wake-up source.
-    #[must_use]
-    pub fn with_wakeup(mut self, wakeup: Box<dyn Wakeup>) -> Self {
+    pub(super) fn with_wakeup(mut self, wakeup: Box<dyn Wakeup>) -> Self {
         self.wakeup = wakeup;
         self
     }
 
     /// Returns a handle to the route's status and counters.
-    #[must_use]
-    pub fn health(&self) -> RouteHealth {
+    pub(super) fn health(&self) -> RouteHealth {
         self.reporter.health()
     }
 
@@ -150,22 +122,7 @@ impl Route {
         &self.executor.config.name
     }
 
-    /// Runs until `shutdown` completes. The route then waits up to `shutdown_grace` for acknowledgements, deletes the
-    /// acknowledged events, releases its lease and closes the publisher.
-    ///
-    /// Requires a Tokio runtime with time enabled. Database and broker outages do not stop it.
-    ///
-    /// # Errors
-    /// Returns [`RunError`] if an essential task failed.
-    ///
-    /// # Cancel safety
-    /// Dropping the future stops the route immediately. The next run may have to wait for the lease to expire, and
-    /// republishes the events that were in flight.
-    pub async fn run(self, shutdown: impl Future<Output = ()>) -> Result<(), RunError> {
-        run_with_shutdown(shutdown, |stop| self.run_until_cancelled(stop)).await
-    }
-
-    /// Like [`run`](Self::run), with a token instead of a future.
+    /// Runs until `shutdown` is cancelled, as [`Relay::run`](crate::Relay::run) describes.
     pub(super) async fn run_until_cancelled(mut self, shutdown: CancellationToken) -> Result<(), RunError> {
         let result = self.run_one_lease_after_another(&shutdown).await;
         self.reporter.mark_ended();
@@ -315,12 +272,6 @@ impl Route {
     }
 }
 
-/// Reports the problems of a route's filter under its name in the configuration, which is `match`.
-fn filter_errors(errors: Errors<InvalidRoutes>) -> Errors<ConfigError> {
-    let errors: Vec<_> = errors.into_iter().map(|error| ConfigError::new("match", error.to_string())).collect();
-    errors.into()
-}
-
 /// Creates the pipeline for a lease. It borrows the state that outlives the lease.
 fn build_pipeline<'a>(
     executor: &'a Executor,
@@ -366,15 +317,4 @@ async fn best_effort<T>(route: &str, limit: Duration, call: impl Future<Output =
     };
 
     tracing::warn!(route, error, "{failure}");
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn run_future_is_send() {
-        fn needs_send<T: Send>(_: impl FnOnce(Route) -> T) {}
-        needs_send(|route| route.run(std::future::pending()));
-    }
 }

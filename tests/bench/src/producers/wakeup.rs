@@ -7,7 +7,7 @@ use std::time::{Duration, Instant};
 
 use outbox_core::Buckets;
 use outbox_pg::{Doorbell, PgConfig, PgStore, SchemaName, migrate};
-use outbox_relay::{Route, RouteConfig, RouteStatus};
+use outbox_relay::{Relay, RouteConfig, RouteStatus};
 use sqlx::{Connection as _, Executor as _, PgConnection};
 use tokio::task::JoinSet;
 use tokio_util::sync::CancellationToken;
@@ -76,17 +76,20 @@ pub(super) async fn commits(
         let mut config = RouteConfig::new("bench");
         // A short lease speeds up the rebalance, which waits until a relay has run for a third of the lease.
         config.lease = RouteConfig::MIN_LEASE;
-        let mut route = Route::new(config, store, Arc::new(NoOpPublisher))
-            .map_err(|errors| errors.iter().map(ToString::to_string).collect::<Vec<_>>().join("; "))?;
-        if has_doorbell {
+        let builder = Relay::builder(store).promoting_every(RouteConfig::MAX_DURATION);
+        let builder = if has_doorbell {
             let doorbell = Doorbell::new(&pg, FALLBACK_POLL_INTERVAL)?;
-            route = route.with_wakeup(doorbell.wakeup());
+            let wakeup = doorbell.wakeup();
             doorbells.spawn(async move {
                 doorbell.run().await;
             });
-        }
-        health.push(route.health());
-        running.spawn(route.run(shutdown.clone().cancelled_owned()));
+            builder.route_with_wakeup(config, Arc::new(NoOpPublisher), wakeup)
+        } else {
+            builder.publish(config, NoOpPublisher)
+        };
+        let relay = builder.build()?;
+        health.push(relay.health().routes()[0].clone());
+        running.spawn(relay.run(shutdown.clone().cancelled_owned()));
     }
     for route in &health {
         route.watch().wait_for(|status: &RouteStatus| status.buckets >= Buckets::COUNT / relays).await?;

@@ -14,7 +14,7 @@ use std::time::Duration;
 
 use async_trait::async_trait;
 use outbox_core::{Capabilities, Envelope, ErrorKind, PublishError, PublishReport, Publisher, Receipt, Store};
-use outbox_relay::{OnDead, Route, RouteConfig, RouteHealth};
+use outbox_relay::{OnDead, RouteConfig, RouteHealth};
 use outbox_testkit::history::Verdict;
 use sqlx::{Connection as _, PgConnection};
 use tokio::task::JoinHandle;
@@ -22,7 +22,7 @@ use tokio::task::JoinHandle;
 use self::store::{Bug, FaultyStore, Gate};
 use crate::fixtures::database::{Database, run};
 use crate::fixtures::deadline::{pass, until};
-use crate::fixtures::embedded::config;
+use crate::fixtures::embedded::{config, quiet_relay};
 use crate::fixtures::load;
 use crate::fixtures::recorder::Recorder;
 
@@ -37,9 +37,9 @@ struct Running {
 
 impl Running {
     fn start(config: RouteConfig, store: Arc<dyn Store>, publisher: Arc<dyn Publisher>) -> Self {
-        let route = Route::new(config, store, publisher).unwrap();
-        let health = route.health();
-        let task = tokio::spawn(async move { route.run(std::future::pending()).await.unwrap() });
+        let relay = quiet_relay(store).publish(config, publisher).build().unwrap();
+        let health = relay.health().routes()[0].clone();
+        let task = tokio::spawn(async move { relay.run(std::future::pending()).await.unwrap() });
         Self { health, task }
     }
 

@@ -16,7 +16,7 @@ use outbox_core::{
     RouteReport, Routes, Selection, Store, StoreError, SweepPage, WriteBack, WriteBackStatus,
 };
 use outbox_fixtures::tier::workload;
-use outbox_relay::{Ordering, Route, RouteConfig};
+use outbox_relay::{Ordering, Relay, RouteConfig};
 use outbox_testkit::memory::MemoryStore;
 use tokio::runtime::Builder;
 use tokio_util::sync::CancellationToken;
@@ -164,9 +164,12 @@ fn allocations(ordering: Ordering, events: usize) -> u64 {
                 }
             });
             let shutdown = CancellationToken::new();
-            let route = Route::new(config, Arc::new(Uncounted(store.clone())), Arc::new(AckingPublisher))
+            let relay = Relay::builder(Arc::new(Uncounted(store.clone())))
+                .promoting_every(RouteConfig::MAX_DURATION)
+                .publish(config, AckingPublisher)
+                .build()
                 .expect("a valid config");
-            let running = tokio::spawn(route.run(shutdown.clone().cancelled_owned()));
+            let running = tokio::spawn(relay.run(shutdown.clone().cancelled_owned()));
             uncounted(store.wait_until(|view| view.pending() == 0)).await;
             shutdown.cancel();
             running.await.expect("run does not panic").expect("run succeeds");

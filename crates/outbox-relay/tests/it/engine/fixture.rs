@@ -3,8 +3,8 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use outbox_core::{NewEvent, Payload, Publisher};
-use outbox_relay::{OnDead, Route, RouteConfig, RouteHealth, RouteStatus, RunError};
+use outbox_core::{NewEvent, Payload, Publisher, Store};
+use outbox_relay::{OnDead, Relay, RelayBuilder, RouteConfig, RouteHealth, RouteStatus, RunError};
 use outbox_testkit::memory::{Inserted, MemoryPublisher, MemoryStore};
 use tokio::task::JoinHandle;
 use tokio_util::sync::CancellationToken;
@@ -41,11 +41,16 @@ pub(crate) struct Running {
     task: JoinHandle<Result<(), RunError>>,
 }
 
+/// Starts to build a relay that looks for scheduled events so rarely that a test sees only its routes' calls.
+pub(crate) fn quiet_relay(store: Arc<dyn Store>) -> RelayBuilder {
+    Relay::builder(store).promoting_every(RouteConfig::MAX_DURATION)
+}
+
 pub(crate) fn run(config: RouteConfig, store: &MemoryStore, publisher: &Arc<impl Publisher>) -> Running {
     let publisher = Arc::clone(publisher);
-    let route = Route::new(config, Arc::new(store.clone()), publisher).expect("a valid config");
-    let (health, shutdown) = (route.health(), CancellationToken::new());
-    let task = tokio::spawn(route.run(shutdown.clone().cancelled_owned()));
+    let relay = quiet_relay(Arc::new(store.clone())).publish(config, publisher).build().expect("a valid config");
+    let (health, shutdown) = (relay.health().routes()[0].clone(), CancellationToken::new());
+    let task = tokio::spawn(relay.run(shutdown.clone().cancelled_owned()));
     Running { health, shutdown, task }
 }
 

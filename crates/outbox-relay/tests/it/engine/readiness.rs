@@ -3,7 +3,7 @@
 use std::sync::Arc;
 
 use outbox_core::StoreErrorKind;
-use outbox_relay::{Route, RouteConfig};
+use outbox_relay::{Relay, RouteConfig};
 use outbox_testkit::memory::{Call, Fault, MemoryPublisher, MemoryStore};
 
 use crate::engine::fixture::{ROUTE, SECOND, config, elapse, insert, run, settled};
@@ -63,8 +63,8 @@ async fn relay_without_buckets_is_ready() {
 async fn invalid_config_reports_all_errors() {
     let mut config = RouteConfig::new("");
     (config.window, config.lease) = (0, SECOND);
-    let refused = Route::new(config, Arc::new(MemoryStore::new()), Arc::new(MemoryPublisher::new()));
-    let fields: Vec<_> = refused.unwrap_err().into_iter().map(|error| error.field).collect();
+    let refused = Relay::builder(Arc::new(MemoryStore::new())).publish(config, MemoryPublisher::new()).build();
+    let fields: Vec<_> = refused.unwrap_err().into_iter().map(|invalid| invalid.error.field).collect();
     assert_eq!(fields, ["name", "window", "lease"]);
 }
 

@@ -11,12 +11,12 @@ use outbox_core::{
     Acquisition, Buckets, Condition, Confirmed, ErrorKind, EventId, Lane, Ownership, Peers, Promotion, Renewal,
     RetryState, RouteReport, Routes, Selection, Store, StoreError, StoreErrorKind, WriteBack, WriteBackStatus,
 };
-use outbox_relay::{Relay, Rest, Route};
+use outbox_relay::{Relay, Rest};
 use outbox_testkit::memory::{MemoryPublisher, MemoryStore, Scripted};
 use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 
-use crate::engine::fixture::{MILLI, SECOND, config, dead_lettering, elapse, event, insert};
+use crate::engine::fixture::{MILLI, SECOND, config, dead_lettering, elapse, event, insert, quiet_relay};
 
 /// A predicate that decides whether the store accepts a write-back.
 type AcceptsWrite = Box<dyn Fn(&WriteBack) -> bool + Send + Sync>;
@@ -152,10 +152,12 @@ async fn rejected_write_back_delays_only_its_event() {
     let publisher = Arc::new(MemoryPublisher::new().with_script(|_, _| Scripted::fail(ErrorKind::Rejected)));
     insert(&store, 1..=500);
     let config = dead_lettering().with_poll_interval(SECOND);
-    let route = Route::new(config, Arc::<RejectingStore>::clone(&rejecting), Arc::<MemoryPublisher>::clone(&publisher))
+    let relay = quiet_relay(Arc::<RejectingStore>::clone(&rejecting))
+        .publish(config, Arc::<MemoryPublisher>::clone(&publisher))
+        .build()
         .unwrap();
-    let (health, shutdown) = (route.health(), CancellationToken::new());
-    let task = tokio::spawn(route.run(shutdown.clone().cancelled_owned()));
+    let (health, shutdown) = (relay.health().routes()[0].clone(), CancellationToken::new());
+    let task = tokio::spawn(relay.run(shutdown.clone().cancelled_owned()));
     store.wait_until(|view| view.dead_letters().len() == 499).await;
     elapse(SECOND).await;
     assert_eq!(health.status().not_ready(), None, "one rejected row is not an outage");
@@ -186,10 +188,12 @@ async fn undeletable_row_does_not_delay_other_events() {
     insert(&store, 1..=500);
     let mut config = config();
     config.window = 100;
-    let route = Route::new(config, Arc::<RejectingStore>::clone(&rejecting), Arc::<MemoryPublisher>::clone(&publisher))
+    let relay = quiet_relay(Arc::<RejectingStore>::clone(&rejecting))
+        .publish(config, Arc::<MemoryPublisher>::clone(&publisher))
+        .build()
         .unwrap();
-    let (health, shutdown) = (route.health(), CancellationToken::new());
-    let task = tokio::spawn(route.run(shutdown.clone().cancelled_owned()));
+    let (health, shutdown) = (relay.health().routes()[0].clone(), CancellationToken::new());
+    let task = tokio::spawn(relay.run(shutdown.clone().cancelled_owned()));
     store.wait_until(|view| view.pending() == 1).await;
     assert_eq!(health.status().not_ready(), None, "one rejected row is not an outage");
     insert(&store, 501..=700);
@@ -215,9 +219,10 @@ async fn error_text_that_the_database_rejects_is_replaced_with_a_short_ascii_mes
         _ => Scripted::Confirm,
     }));
     insert(&store, ["a", "b", "c"]);
-    let route = Route::new(dead_lettering(), rejecting, Arc::<MemoryPublisher>::clone(&publisher)).unwrap();
+    let relay =
+        quiet_relay(rejecting).publish(dead_lettering(), Arc::<MemoryPublisher>::clone(&publisher)).build().unwrap();
     let shutdown = CancellationToken::new();
-    let task = tokio::spawn(route.run(shutdown.clone().cancelled_owned()));
+    let task = tokio::spawn(relay.run(shutdown.clone().cancelled_owned()));
     store.wait_until(|view| view.pending() == 0).await;
     assert_eq!(publisher.delivered_ids(), [3, 2]);
     store.view(|view| {
@@ -235,9 +240,9 @@ async fn shutdown_does_not_wait_for_a_rejected_write_back() {
     let rejecting = Arc::new(RejectingStore::new(&store, |_| false));
     let publisher = Arc::new(MemoryPublisher::new().with_script(|_, _| Scripted::fail(ErrorKind::Rejected)));
     insert(&store, ["a"]);
-    let route = Route::new(config(), Arc::<RejectingStore>::clone(&rejecting), publisher).unwrap();
-    let (health, shutdown) = (route.health(), CancellationToken::new());
-    let task = tokio::spawn(route.run(shutdown.clone().cancelled_owned()));
+    let relay = quiet_relay(Arc::<RejectingStore>::clone(&rejecting)).publish(config(), publisher).build().unwrap();
+    let (health, shutdown) = (relay.health().routes()[0].clone(), CancellationToken::new());
+    let task = tokio::spawn(relay.run(shutdown.clone().cancelled_owned()));
     elapse(5 * SECOND).await;
     assert_eq!(health.gauges().refused_write_backs.load(Relaxed), 1);
     let asked = tokio::time::Instant::now();
@@ -261,10 +266,12 @@ async fn no_event_is_lost_when_the_store_returns_too_few_write_back_results() {
     insert(&store, 0..10);
     let mut config = config();
     (config.retry_initial, config.retry_max) = (10 * SECOND, 10 * SECOND);
-    let route = Route::new(config, Arc::<RejectingStore>::clone(&rejecting), Arc::<MemoryPublisher>::clone(&publisher))
+    let relay = quiet_relay(Arc::<RejectingStore>::clone(&rejecting))
+        .publish(config, Arc::<MemoryPublisher>::clone(&publisher))
+        .build()
         .unwrap();
-    let (health, shutdown) = (route.health(), CancellationToken::new());
-    let task = tokio::spawn(route.run(shutdown.clone().cancelled_owned()));
+    let (health, shutdown) = (relay.health().routes()[0].clone(), CancellationToken::new());
+    let task = tokio::spawn(relay.run(shutdown.clone().cancelled_owned()));
     elapse(5 * SECOND).await;
     let reason = health.status().not_ready().unwrap_or_default();
     assert!(reason.contains("1 results for"), "the missing results are reported: {reason}");
