@@ -82,7 +82,7 @@ pub struct Observed {
 }
 
 /// The outcome of processing an event. Operator actions and destination outages are not reported; use
-/// [`RouteHealth::watch`](crate::RouteHealth::watch) for outages.
+/// [`RouteHealth::changed`](crate::RouteHealth::changed) for outages.
 #[derive(Debug, Clone, PartialEq, Eq)]
 #[non_exhaustive]
 pub enum Became {

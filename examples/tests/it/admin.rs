@@ -39,10 +39,10 @@ impl Application {
         let app = axum::Router::new().nest("/outbox", AdminRouter::new(&relay, auth).build());
         let listener = tokio::net::TcpListener::bind("127.0.0.1:0").await.unwrap();
         let address = listener.local_addr().unwrap().to_string();
-        let (mut status, stop) = (relay.health().relay().routes()[0].watch(), CancellationToken::new());
+        let (mut route, stop) = (relay.health().relay().routes()[0].clone(), CancellationToken::new());
         let running = relay.run(axum::serve(listener, app).with_graceful_shutdown(stop.clone().cancelled_owned()));
         let task = AbortOnDropHandle::new(tokio::spawn(async { running.await.unwrap().unwrap() }));
-        status.wait_for(|status| status.owner).await.unwrap();
+        while !route.changed().await.unwrap().owner {}
         Self { address, publisher, stop, task }
     }
 

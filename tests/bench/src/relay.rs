@@ -1,7 +1,6 @@
 //! Drains a backlog with a relay embedded in the benchmark process, using any publisher.
 
 use std::sync::Arc;
-use std::sync::atomic::Ordering::Relaxed;
 use std::time::Duration;
 
 use outbox_core::Publisher;
@@ -76,7 +75,7 @@ impl<'a> Drain<'a> {
         let meter = Meter::start([servers.postgres_process(), (CPU_BROKER, broker)]);
         let ended = timeout(DRAIN_TIMEOUT, relay.run_until_idle(std::future::pending())).await;
         let figures = meter.stop(backlog.events);
-        let counted = |route: &outbox_relay::RouteHealth| route.counters().published.load(Relaxed);
+        let counted = |route: &outbox_relay::RouteHealth| route.counters().published;
         let published: u64 = health.routes().iter().map(counted).sum();
         let events = backlog.events;
         let rest = ended

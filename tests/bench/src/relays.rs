@@ -1,7 +1,6 @@
 //! Multiple relays that share one route.
 
 use std::sync::Arc;
-use std::sync::atomic::Ordering::Relaxed;
 use std::time::Duration;
 
 use outbox_core::Buckets;
@@ -81,13 +80,15 @@ async fn publish(
     drain: &Drain<'_>,
 ) -> Outcome<Figures> {
     for route in health {
-        let shared = |status: &outbox_relay::RouteStatus| status.buckets == Buckets::COUNT / health.len();
-        route.watch().wait_for(shared).await?;
+        let mut route = route.clone();
+        while route.status().buckets != Buckets::COUNT / health.len() {
+            route.changed().await.ok_or("the relay has stopped")?;
+        }
     }
     let events = drain.backlog.events;
     drain.backlog.insert(connection, "outbox.events").await?;
     let meter = Meter::start([drain.servers.postgres_process(), (CPU_BROKER, queue.broker())]);
-    let published = |route: &RouteHealth| i64::try_from(route.counters().published.load(Relaxed)).unwrap_or(i64::MAX);
+    let published = |route: &RouteHealth| i64::try_from(route.counters().published).unwrap_or(i64::MAX);
     let mut poll = interval(POLL_INTERVAL);
     while health.iter().map(published).sum::<i64>() < events {
         poll.tick().await;

@@ -2,7 +2,6 @@
 
 use std::borrow::Cow;
 use std::sync::Arc;
-use std::sync::atomic::Ordering::Relaxed;
 use std::time::Duration;
 
 use async_trait::async_trait;
@@ -111,6 +110,8 @@ async fn killed_relay_with_crash_detection_disabled_keeps_its_lease() {
     let db = Database::shared("crash_disabled");
     let config = RelayConfig::new(&db.url());
     let config = config.with("route.0.stdout", "{}").with("route.0.name", "orders").with("relay.lease", "1h");
+    // The other members would evict a relay that only prints.
+    let config = config.with("route.0.destination_id", "log");
     let relay = config.with("relay.crash_detection", "false").start_with(&[]).await;
     wait_for(&db, "SELECT count(renewed_at) FROM outbox.relays", 1).await;
     relay.kill9().await;
@@ -239,7 +240,7 @@ async fn evicting_a_live_relay_causes_duplicates_but_no_reordering() {
     successor.open.send_replace(true);
     proxy.set_mode(Mode::Pass);
     wait_for(&db, "SELECT count(*) FROM outbox.events", 0).await;
-    until("the relay notices its eviction", async || health.counters().lease_losses.load(Relaxed) > 0).await;
+    until("the relay notices its eviction", async || health.counters().lease_losses > 0).await;
     let verdict = load::history(&db).await.judge(recorder.arrivals());
     assert!(verdict.holds() && verdict.duplicates > 0, "{verdict}");
     assert_eq!((db.count("retries").await, db.count("dead_letters").await), (0, 0));

@@ -4,7 +4,6 @@
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
-use std::sync::atomic::Ordering::Relaxed;
 use std::time::{Duration, Instant};
 
 use outbox_pg::PgConfig;
@@ -168,7 +167,7 @@ async fn backlog_of_one_aggregate_is_fetched_about_once() {
         let publisher = Arc::new(MemoryPublisher::new().with_ordered_batches(max_run));
         let relay = Embedded::alone(&db.url(), config, &publisher).await;
         until("the outbox is empty", async || db.count("events").await == 0).await;
-        let again = usize::try_from(relay.health.counters().spilled.load(Relaxed)).unwrap();
+        let again = usize::try_from(relay.health.counters().spilled).unwrap();
         println!("{again} of {EVENTS} events were fetched twice, with runs of {max_run}");
         assert!(again <= EVENTS / 5, "{again} of {EVENTS} events were fetched twice");
         relay.stop().await;

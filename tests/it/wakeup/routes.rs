@@ -1,7 +1,6 @@
 //! What several routes and relays cost: a commit makes only the owner of its event read, and idle routes share connections.
 
 use std::sync::Arc;
-use std::sync::atomic::Ordering::Relaxed;
 
 use outbox_core::{EventId, Filter, Publisher};
 use outbox_pg::{PgConfig, SchemaName, migrate};
@@ -52,7 +51,7 @@ impl Relays {
     }
 
     fn reads(&self) -> u64 {
-        self.routes.iter().map(|route| route.counters().reads.load(Relaxed)).sum()
+        self.routes.iter().map(|route| route.counters().reads).sum()
     }
 
     /// Commits a series of transactions at a low rate, each with `events` events of one of four routes. Returns the

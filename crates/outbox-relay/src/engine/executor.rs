@@ -24,7 +24,7 @@ use super::shared::SharedRoute;
 use super::task::panic_text;
 use super::window::InFlight;
 use crate::RouteConfig;
-use crate::telemetry::{Counters, LogLimit};
+use crate::telemetry::{LiveCounters, LogLimit};
 
 /// The header that names the outbox of an event, on a relay that serves many.
 #[cfg_attr(not(feature = "postgres"), expect(unreachable_pub, reason = "exported with the PostgreSQL outboxes"))]
@@ -39,7 +39,7 @@ pub(super) struct Executor {
     pub(super) config: RouteConfig,
     pub(super) store: Arc<dyn Store>,
     pub(super) publisher: Arc<dyn Publisher>,
-    pub(super) counters: Arc<Counters>,
+    pub(super) counters: Arc<LiveCounters>,
     /// Shared by all routes of a relay, so that only one at a time tests whether an event crashes the process.
     pub(super) crash_isolation_lock: Arc<Mutex<()>>,
     /// Set if the process serves many outboxes.

@@ -10,7 +10,7 @@ use tokio::time::Instant;
 
 use super::executor::Executor;
 use crate::Ordering;
-use crate::telemetry::{Counters, DestinationFigures};
+use crate::telemetry::{DestinationFigures, LiveCounters};
 
 /// Fills in the successive reports of one route, and computes the rates between them.
 #[derive(Debug)]
@@ -18,7 +18,7 @@ pub(super) struct ReportDetails<'a> {
     destination: String,
     address: Option<String>,
     is_ordered: bool,
-    counters: &'a Counters,
+    counters: &'a LiveCounters,
     problems: Option<&'a dyn ProblemSource>,
     /// When the previous report was made.
     reported_at: Instant,

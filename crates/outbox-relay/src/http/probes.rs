@@ -130,7 +130,7 @@ mod tests {
         let publisher = Arc::new(MemoryPublisher::new());
         let relay = Relay::builder(Arc::new(store)).publish(RouteConfig::new("orders"), publisher).build();
         let relay = relay.expect("a valid config");
-        let (health, shutdown) = (relay.health().routes()[0].clone(), CancellationToken::new());
+        let (mut health, shutdown) = (relay.health().routes()[0].clone(), CancellationToken::new());
         let database = outbox_pg::PgConfig::new("postgres://127.0.0.1/a");
         let sampler = outbox_pg::Sampler::new(&database).expect("valid");
         let (doorbell, sample_handle, retention) = (None, sampler.latest(), None);
@@ -157,8 +157,7 @@ mod tests {
         let (code, Json(live)) = ask().await;
         assert!(code == StatusCode::SERVICE_UNAVAILABLE && !live.live && !live.routes[0].live);
         hangs.release();
-        let mut status = health.watch();
-        status.wait_for(|status| status.owner).await.expect("the route is running");
+        while !health.changed().await.expect("the route is running").owner {}
         assert_eq!(ask().await.0, StatusCode::OK);
         shutdown.cancel();
         running.await.expect("no panic").expect("a clean shutdown");

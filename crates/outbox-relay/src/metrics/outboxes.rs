@@ -41,12 +41,10 @@ pub(crate) struct OutboxFigures<'a> {
 }
 
 fn gauges(text: &mut Text, routes: &[RouteHealth]) {
-    sections::integer_per_route(text, &families::IN_FLIGHT, routes, |route| &route.gauges().in_flight);
-    sections::integer_per_route(text, &families::SPILLED_AGGREGATES, routes, |route| {
-        &route.gauges().spilled_aggregates
-    });
-    sections::integer_per_route(text, &families::BREAKER_STATE, routes, |route| &route.gauges().breaker);
-    sections::integer_per_route(text, &families::PAUSED_TOPICS, routes, |route| &route.gauges().paused_topics);
+    sections::integer_per_route(text, &families::IN_FLIGHT, routes, |route| &route.gauges.in_flight);
+    sections::integer_per_route(text, &families::SPILLED_AGGREGATES, routes, |route| &route.gauges.spilled_aggregates);
+    sections::integer_per_route(text, &families::BREAKER_STATE, routes, |route| &route.gauges.breaker);
+    sections::integer_per_route(text, &families::PAUSED_TOPICS, routes, |route| &route.gauges.paused_topics);
 }
 
 fn outboxes(text: &mut Text, figures: &OutboxFigures<'_>) {

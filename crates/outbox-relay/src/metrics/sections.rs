@@ -42,22 +42,22 @@ const DEAD_KINDS: [&str; 5] =
 
 /// Writes what each route has done since the process started.
 pub(super) fn counters(text: &mut Text, routes: &[RouteHealth]) {
-    integer_per_route(text, &families::EVENTS_PUBLISHED, routes, |route| &route.counters().published);
+    integer_per_route(text, &families::EVENTS_PUBLISHED, routes, |route| &route.counters.published);
     failures(text, routes);
     dead_letters_written(text, routes);
-    integer_per_route(text, &families::DUPLICATES, routes, |route| &route.counters().duplicates_reported);
-    integer_per_route(text, &families::DROPPED, routes, |route| &route.counters().dropped);
+    integer_per_route(text, &families::DUPLICATES, routes, |route| &route.counters.duplicates_reported);
+    integer_per_route(text, &families::DROPPED, routes, |route| &route.counters.dropped);
     late_events(text, routes);
-    integer_per_route(text, &families::HISTORY_LOST, routes, |route| &route.counters().history_lost);
-    integer_per_route(text, &families::LEASE_LOSSES, routes, |route| &route.counters().lease_losses);
-    integer_per_route(text, &families::SPILLED_EVENTS, routes, |route| &route.counters().spilled);
+    integer_per_route(text, &families::HISTORY_LOST, routes, |route| &route.counters.history_lost);
+    integer_per_route(text, &families::LEASE_LOSSES, routes, |route| &route.counters.lease_losses);
+    integer_per_route(text, &families::SPILLED_EVENTS, routes, |route| &route.counters.spilled);
     wakeups(text, routes);
 }
 
 fn failures(text: &mut Text, routes: &[RouteHealth]) {
     text.family(&families::EVENTS_FAILED);
     for route in routes {
-        for (event_type, kinds) in route.counters().recorded.failures() {
+        for (event_type, kinds) in route.counters.recorded.failures() {
             for (kind, count) in kinds {
                 text.integer(&families::EVENTS_FAILED, &[route.name(), &event_type, kind], count);
             }
@@ -67,7 +67,7 @@ fn failures(text: &mut Text, routes: &[RouteHealth]) {
     // Event types are not known in advance, so only their total can start at zero.
     text.family(&families::PUBLISH_FAILURES);
     for route in routes {
-        for (kind, count) in with_zeros(route.counters().recorded.failures_by_kind(), &ERROR_KINDS) {
+        for (kind, count) in with_zeros(route.counters.recorded.failures_by_kind(), &ERROR_KINDS) {
             text.integer(&families::PUBLISH_FAILURES, &[route.name(), kind], count);
         }
     }
@@ -76,7 +76,7 @@ fn failures(text: &mut Text, routes: &[RouteHealth]) {
 fn dead_letters_written(text: &mut Text, routes: &[RouteHealth]) {
     text.family(&families::DEAD_LETTERS_WRITTEN);
     for route in routes {
-        for (kind, count) in with_zeros(route.counters().recorded.dead(), &DEAD_KINDS) {
+        for (kind, count) in with_zeros(route.counters.recorded.dead(), &DEAD_KINDS) {
             text.integer(&families::DEAD_LETTERS_WRITTEN, &[route.name(), kind], count);
         }
     }
@@ -95,7 +95,7 @@ fn with_zeros(mut counts: ByKind, kinds: &[&'static str]) -> ByKind {
 fn late_events(text: &mut Text, routes: &[RouteHealth]) {
     text.family(&families::LATE_EVENTS);
     for route in routes {
-        let counters = route.counters();
+        let counters = &route.counters;
         text.integer(&families::LATE_EVENTS, &[route.name(), "look_back"], counters.late_look_back.load(Relaxed));
         text.integer(&families::LATE_EVENTS, &[route.name(), "full_sweep"], counters.late_full_sweep.load(Relaxed));
     }
@@ -104,7 +104,7 @@ fn late_events(text: &mut Text, routes: &[RouteHealth]) {
 fn wakeups(text: &mut Text, routes: &[RouteHealth]) {
     text.family(&families::WAKEUPS);
     for route in routes {
-        let counts = route.counters().recorded.wakeups();
+        let counts = route.counters.recorded.wakeups();
         for cause in WakeCause::ALL.iter().map(|cause| cause.as_str()) {
             let count = counts.get(cause).copied().unwrap_or(0);
             text.integer(&families::WAKEUPS, &[route.name(), cause], count);
@@ -116,7 +116,7 @@ fn wakeups(text: &mut Text, routes: &[RouteHealth]) {
 pub(super) fn destinations(text: &mut Text, routes: &[RouteHealth]) {
     let mut destinations = Vec::new();
     for route in routes {
-        for destination in DestinationFigures::all(route.counters()) {
+        for destination in DestinationFigures::all(&route.counters) {
             destinations.push((route.name(), destination));
         }
     }
@@ -159,10 +159,10 @@ pub(super) fn database(text: &mut Text, figures: &DatabaseFigures) {
 
 /// Writes the current state of each route.
 pub(super) fn gauges(text: &mut Text, routes: &[RouteHealth]) {
-    float_per_route(text, &families::IN_FLIGHT, routes, |route| load(&route.gauges().in_flight));
-    float_per_route(text, &families::SPILLED_AGGREGATES, routes, |route| load(&route.gauges().spilled_aggregates));
+    float_per_route(text, &families::IN_FLIGHT, routes, |route| load(&route.gauges.in_flight));
+    float_per_route(text, &families::SPILLED_AGGREGATES, routes, |route| load(&route.gauges.spilled_aggregates));
     breakers(text, routes);
-    float_per_route(text, &families::PAUSED_TOPICS, routes, |route| load(&route.gauges().paused_topics));
+    float_per_route(text, &families::PAUSED_TOPICS, routes, |route| load(&route.gauges.paused_topics));
     float_per_route(text, &families::ROUTE_PAUSED, routes, |route| flag(route.status().paused));
     float_per_route(text, &families::BUCKETS, routes, |route| number(route.status().buckets as u64));
     float_per_route(text, &families::STANDBY, routes, |route| flag(route.status().standby.is_some()));
@@ -176,7 +176,7 @@ fn breakers(text: &mut Text, routes: &[RouteHealth]) {
         let status = route.status();
         let delivers_events = status.owner;
         if delivers_events && status.destination != DestinationState::Unknown {
-            text.float(&families::BREAKER_STATE, &[route.name()], load(&route.gauges().breaker));
+            text.float(&families::BREAKER_STATE, &[route.name()], load(&route.gauges.breaker));
         }
     }
 }
@@ -291,7 +291,7 @@ fn histogram_per_route(
 ) {
     text.family(family);
     for route in routes {
-        let snapshot = histogram_of(&route.counters().recorded).snapshot();
+        let snapshot = histogram_of(&route.counters.recorded).snapshot();
         text.histogram(family, &[route.name()], &snapshot);
     }
 }

@@ -21,37 +21,37 @@ pub(super) fn has_yielded(relay: &RelayHealth) -> bool {
 
 /// Whether this relay cannot deliver on the route.
 pub(super) fn has_fault(route: &RouteHealth) -> bool {
-    route.gauges().has_fault.load(Relaxed)
+    route.gauges.has_fault.load(Relaxed)
 }
 
 /// Whether another relay cannot deliver on the route.
 pub(super) fn has_failing_peer(route: &RouteHealth) -> bool {
-    route.gauges().has_failing_peer.load(Relaxed)
+    route.gauges.has_failing_peer.load(Relaxed)
 }
 
 /// Whether the route waits for the database to grant its lease or to answer a read.
 pub(super) fn awaits_store(route: &RouteHealth) -> bool {
-    route.gauges().awaits_store.load(Relaxed)
+    route.gauges.awaits_store.load(Relaxed)
 }
 
 /// Whether the route has events in flight, waits for a read, or has yet to read and to check its destination.
 pub(super) fn has_work_in_progress(route: &RouteHealth) -> bool {
     let status = route.status();
-    let has_read = route.counters().reads.load(Relaxed) > 0;
+    let has_read = route.counters.reads.load(Relaxed) > 0;
     let has_checked_destination = status.destination != DestinationState::Unknown;
     let is_starting = status.owner && !(has_read && has_checked_destination);
 
-    is_starting || route.gauges().in_flight.load(Relaxed) > 0 || awaits_store(route)
+    is_starting || route.gauges.in_flight.load(Relaxed) > 0 || awaits_store(route)
 }
 
 /// Counts the relay's acknowledgements and failures.
 pub(super) fn outcome_count(relay: &RelayHealth) -> u64 {
     let mut total = 0;
     for route in relay.routes() {
-        for (_, by_kind) in &route.counters().recorded.failures() {
+        for (_, by_kind) in &route.counters.recorded.failures() {
             total += by_kind.values().sum::<u64>();
         }
-        total += route.counters().published.load(Relaxed);
+        total += route.counters.published.load(Relaxed);
     }
     total
 }

@@ -216,7 +216,7 @@ fn link_queues(members: &[Member]) {
         let its_queues = members[index + 1..].iter().take_while(|next| next.queue.is_some());
         for queue in its_queues {
             for route in member.health.relay().routes() {
-                route.counters().add_queue_routes(queue.health.relay().routes());
+                route.counters.add_queue_routes(queue.health.relay().routes());
             }
         }
     }

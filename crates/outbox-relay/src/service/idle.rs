@@ -86,7 +86,7 @@ fn moved_events(members: &[&Member]) -> u64 {
     let mut count = 0;
 
     for route in members.iter().flat_map(|member| member.health.relay().routes()) {
-        count += route.counters().published.load(Relaxed);
+        count += route.counters.published.load(Relaxed);
     }
 
     #[cfg(feature = "source")]

@@ -6,21 +6,21 @@ use std::time::Duration;
 
 use tokio::time::Instant;
 
-use super::health::Counters;
+use super::health::LiveCounters;
 
 /// Times the events of one read until each has been settled, delayed for a retry or spilled.
 ///
 /// The events share the timer, which records the duration when the last of them drops it.
 #[derive(Debug)]
 pub(crate) struct BatchTimer {
-    counters: Arc<Counters>,
+    counters: Arc<LiveCounters>,
     begun: Instant,
     /// Microseconds from `begun` to the last settle, plus 1. Zero means that no event was settled.
     last_settle: AtomicU64,
 }
 
 impl BatchTimer {
-    pub(crate) fn begin(counters: &Arc<Counters>, now: Instant) -> Arc<Self> {
+    pub(crate) fn begin(counters: &Arc<LiveCounters>, now: Instant) -> Arc<Self> {
         Arc::new(Self { counters: Arc::clone(counters), begun: now, last_settle: AtomicU64::new(0) })
     }
 

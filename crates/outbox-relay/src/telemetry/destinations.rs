@@ -4,7 +4,7 @@ use std::sync::atomic::Ordering::Relaxed;
 
 use outbox_core::DestinationStats;
 
-use super::health::{Counters, RouteHealth};
+use super::health::{LiveCounters, RouteHealth};
 use super::recorded::ByKind;
 use super::status::DestinationState;
 
@@ -21,7 +21,7 @@ pub(crate) struct DestinationFigures {
 impl DestinationFigures {
     /// Returns the figures of a route's destinations, in their order. The fan-out only fills the queue of a queued
     /// destination, so those figures come from the route that delivers the queue.
-    pub(crate) fn all(route: &Counters) -> Vec<Self> {
+    pub(crate) fn all(route: &LiveCounters) -> Vec<Self> {
         let mut all = Vec::new();
         for stats in route.recorded.destinations() {
             match route.queue_route(stats.name()) {
@@ -42,13 +42,13 @@ impl DestinationFigures {
     }
 
     fn queued(queue: &RouteHealth) -> Self {
-        let errors = queue.counters().recorded.failures_by_kind();
+        let errors = queue.counters.recorded.failures_by_kind();
 
         let status = queue.status();
         // The destination is not down if another relay delivers to it instead.
         let is_known = status.destination != DestinationState::Unknown && !status.is_replaced;
         let is_up = if is_known { Some(status.destination == DestinationState::Up) } else { None };
 
-        Self { name: queue.name().to_owned(), acknowledged: queue.counters().published.load(Relaxed), errors, is_up }
+        Self { name: queue.name().to_owned(), acknowledged: queue.counters.published.load(Relaxed), errors, is_up }
     }
 }

@@ -4,24 +4,36 @@ use std::sync::atomic::{AtomicBool, AtomicU64, Ordering::Relaxed};
 
 use outbox_core::BreakerState;
 
-/// A route's current gauges.
-#[derive(Debug, Default)]
+/// A snapshot of a route's gauges.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct Gauges {
     /// Events handed to the publisher whose deletion or write-back has not committed yet.
-    pub in_flight: AtomicU64,
+    pub in_flight: u64,
     /// Events in memory that wait for a retry, a paused topic or isolation.
-    pub waiting: AtomicU64,
+    pub waiting: u64,
     /// Aggregates with events that were dropped from memory and will be read again.
-    pub spilled_aggregates: AtomicU64,
+    pub spilled_aggregates: u64,
     /// Blocked events that the route has read so far. Updated once per second.
-    pub blocked: AtomicU64,
+    pub blocked: u64,
     /// Retries and dead letters that the database rejected. Their aggregates wait while the writes are retried.
-    pub refused_write_backs: AtomicU64,
+    pub refused_write_backs: u64,
     /// Paused topics, counted even while the whole destination is paused.
-    pub paused_topics: AtomicU64,
-    /// The destination's breaker: 0 closed, 1 half-open (a probe or an event is testing the destination), 2 open.
-    pub breaker: AtomicU64,
+    pub paused_topics: u64,
+    /// The destination's circuit breaker. It is half-open while a probe or an event tests the destination.
+    pub breaker: BreakerState,
+}
+
+/// The [`Gauges`] that a route writes to.
+#[derive(Debug, Default)]
+pub(crate) struct LiveGauges {
+    pub(crate) in_flight: AtomicU64,
+    pub(crate) waiting: AtomicU64,
+    pub(crate) spilled_aggregates: AtomicU64,
+    pub(crate) blocked: AtomicU64,
+    pub(crate) refused_write_backs: AtomicU64,
+    pub(crate) paused_topics: AtomicU64,
+    pub(crate) breaker: AtomicU64,
     /// The route waits for the store to grant its lease, to open its reader or to answer a read.
     pub(crate) awaits_store: AtomicBool,
     /// This relay cannot deliver, as of its last lease renewal.
@@ -30,7 +42,23 @@ pub struct Gauges {
     pub(crate) has_failing_peer: AtomicBool,
 }
 
-impl Gauges {
+impl LiveGauges {
+    pub(super) fn snapshot(&self) -> Gauges {
+        Gauges {
+            in_flight: self.in_flight.load(Relaxed),
+            waiting: self.waiting.load(Relaxed),
+            spilled_aggregates: self.spilled_aggregates.load(Relaxed),
+            blocked: self.blocked.load(Relaxed),
+            refused_write_backs: self.refused_write_backs.load(Relaxed),
+            paused_topics: self.paused_topics.load(Relaxed),
+            breaker: match self.breaker.load(Relaxed) {
+                0 => BreakerState::Closed,
+                1 => BreakerState::HalfOpen,
+                _ => BreakerState::Open,
+            },
+        }
+    }
+
     pub(crate) fn set(gauge: &AtomicU64, value: usize) {
         gauge.store(value as u64, Relaxed);
     }

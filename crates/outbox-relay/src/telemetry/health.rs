@@ -8,7 +8,7 @@ use parking_lot::Mutex;
 use tokio::sync::watch;
 use tokio::time::Instant;
 
-use super::gauges::Gauges;
+use super::gauges::{Gauges, LiveGauges};
 use super::recorded::Recorded;
 use super::status::RouteStatus;
 
@@ -17,8 +17,8 @@ use super::status::RouteStatus;
 pub struct RouteHealth {
     name: String,
     status: watch::Receiver<RouteStatus>,
-    counters: Arc<Counters>,
-    gauges: Arc<Gauges>,
+    pub(crate) counters: Arc<LiveCounters>,
+    pub(crate) gauges: Arc<LiveGauges>,
     heartbeat: Arc<Heartbeat>,
 }
 
@@ -26,8 +26,8 @@ impl RouteHealth {
     pub(crate) fn new(
         name: String,
         status: watch::Receiver<RouteStatus>,
-        counters: Arc<Counters>,
-        gauges: Arc<Gauges>,
+        counters: Arc<LiveCounters>,
+        gauges: Arc<LiveGauges>,
         heartbeat: Arc<Heartbeat>,
     ) -> Self {
         Self { name, status, counters, gauges, heartbeat }
@@ -45,10 +45,14 @@ impl RouteHealth {
         self.status.borrow().clone()
     }
 
-    /// A receiver that sees each change.
-    #[must_use]
-    pub fn watch(&self) -> watch::Receiver<RouteStatus> {
-        self.status.clone()
+    /// Waits for a change of status that this handle has not returned yet, and returns the current status. Several
+    /// changes may arrive as one. Returns `None` once the route is gone.
+    ///
+    /// # Cancel safety
+    /// If the future is dropped, the next call returns the change.
+    pub async fn changed(&mut self) -> Option<RouteStatus> {
+        self.status.changed().await.ok()?;
+        Some(self.status.borrow_and_update().clone())
     }
 
     /// Whether the route is running but its loop has not iterated for `limit`. Returns `false` before and after the
@@ -67,56 +71,84 @@ impl RouteHealth {
         self.heartbeat.iterations.load(Relaxed)
     }
 
-    /// The gauges.
+    /// Returns the current gauges.
     #[must_use]
-    pub fn gauges(&self) -> &Gauges {
-        &self.gauges
+    pub fn gauges(&self) -> Gauges {
+        self.gauges.snapshot()
     }
 
-    /// The counters.
+    /// Returns the current counters.
     #[must_use]
-    pub fn counters(&self) -> &Counters {
-        &self.counters
+    pub fn counters(&self) -> Counters {
+        self.counters.snapshot()
     }
 }
 
-/// Monotonic counters since the route started.
-#[derive(Debug, Default)]
-#[non_exhaustive]
-pub struct Counters {
+/// Defines [`Counters`] and [`LiveCounters`] from one list, so that no counter can be left out of either.
+macro_rules! counters {
+    ($($(#[$doc:meta])* $name:ident,)*) => {
+        /// A snapshot of a route's counters, which only rise while the route runs.
+        #[derive(Debug, Clone, Copy, PartialEq, Eq)]
+        #[non_exhaustive]
+        pub struct Counters {
+            $($(#[$doc])* pub $name: u64,)*
+        }
+
+        /// The counters that a route writes to.
+        #[derive(Debug, Default)]
+        pub(crate) struct LiveCounters {
+            $(pub(crate) $name: AtomicU64,)*
+            /// Labelled counters and histograms, which [`metrics`](crate::metrics) renders.
+            pub(crate) recorded: Recorded,
+            /// The routes that deliver the queues of this route's queued destinations. Each has its destination's name.
+            queue_routes: Mutex<Vec<RouteHealth>>,
+        }
+
+        impl LiveCounters {
+            fn snapshot(&self) -> Counters {
+                Counters { $($name: self.$name.load(Relaxed),)* }
+            }
+
+            /// Adds every count of `other` to the same counter here.
+            #[cfg(feature = "postgres")]
+            pub(crate) fn absorb(&self, other: &Self) {
+                $(self.$name.fetch_add(other.$name.load(Relaxed), Relaxed);)*
+                self.recorded.absorb(&other.recorded);
+            }
+        }
+    };
+}
+
+counters! {
     /// Events confirmed by the broker.
-    pub published: AtomicU64,
+    published,
     /// Events that the broker reported as duplicates.
-    pub duplicates_reported: AtomicU64,
+    duplicates_reported,
     /// Events that had no recipient and were dropped as configured. They also count as published.
-    pub dropped: AtomicU64,
+    dropped,
     /// Failures that used an attempt.
-    pub failed: AtomicU64,
+    failed,
     /// Dead letters written.
-    pub dead_letters: AtomicU64,
+    dead_letters,
     /// Events that began to block their aggregate. Further tries of a blocked event do not count.
-    pub blocked: AtomicU64,
+    blocked,
     /// Events that committed after the cursor had passed their ID, and that a regular read found (the look-back).
-    pub late_look_back: AtomicU64,
+    late_look_back,
     /// Events that regular reads missed and only the periodic full sweep found. A nonzero value indicates a bug.
-    pub late_full_sweep: AtomicU64,
+    late_full_sweep,
     /// Published events deleted without a history row because the insert failed.
-    pub history_lost: AtomicU64,
+    history_lost,
     /// Leases lost.
-    pub lease_losses: AtomicU64,
+    lease_losses,
     /// Reads of the outbox.
-    pub reads: AtomicU64,
+    reads,
     /// Times an event was spilled: dropped from memory to be read again.
-    pub spilled: AtomicU64,
+    spilled,
     /// Outages of the whole destination. Each counts once, regardless of its number of errors.
-    pub outages: AtomicU64,
-    /// Labelled counters and histograms, which [`metrics`](crate::metrics) renders.
-    pub(crate) recorded: Recorded,
-    /// The routes that deliver the queues of this route's queued destinations. Each has its destination's name.
-    queue_routes: Mutex<Vec<RouteHealth>>,
+    outages,
 }
 
-impl Counters {
+impl LiveCounters {
     /// Increases one of the counters by `count`.
     pub(crate) fn increment(counter: &AtomicU64, count: usize) {
         counter.fetch_add(count as u64, Relaxed);
@@ -132,52 +164,6 @@ impl Counters {
     pub(super) fn queue_route(&self, destination: &str) -> Option<RouteHealth> {
         let routes = self.queue_routes.lock();
         routes.iter().find(|route| route.name() == destination).cloned()
-    }
-
-    /// Adds every count of `other` to the same counter here.
-    #[cfg(feature = "postgres")]
-    pub(crate) fn absorb(&self, other: &Self) {
-        for (total, count) in self.unlabelled().into_iter().zip(other.unlabelled()) {
-            total.fetch_add(count.load(Relaxed), Relaxed);
-        }
-        self.recorded.absorb(&other.recorded);
-    }
-
-    /// Returns the counters that have no labels. The pattern names every field, so that a new one cannot be left out.
-    #[cfg(feature = "postgres")]
-    const fn unlabelled(&self) -> [&AtomicU64; 13] {
-        let Self {
-            published,
-            duplicates_reported,
-            dropped,
-            failed,
-            dead_letters,
-            blocked,
-            late_look_back,
-            late_full_sweep,
-            history_lost,
-            lease_losses,
-            reads,
-            spilled,
-            outages,
-            recorded: _,
-            queue_routes: _,
-        } = self;
-        [
-            published,
-            duplicates_reported,
-            dropped,
-            failed,
-            dead_letters,
-            blocked,
-            late_look_back,
-            late_full_sweep,
-            history_lost,
-            lease_losses,
-            reads,
-            spilled,
-            outages,
-        ]
     }
 }
 

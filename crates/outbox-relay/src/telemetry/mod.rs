@@ -16,6 +16,8 @@ mod status;
 pub(crate) use self::batch_timer::BatchTimer;
 pub(crate) use self::destinations::DestinationFigures;
 pub use self::gauges::Gauges;
+pub(crate) use self::gauges::LiveGauges;
+pub(crate) use self::health::LiveCounters;
 pub use self::health::{Counters, RouteHealth};
 pub(crate) use self::log_limit::LogLimit;
 #[cfg(feature = "postgres")]

@@ -157,7 +157,7 @@ mod tests {
     use tokio::time::Instant;
 
     use super::*;
-    use crate::telemetry::{BatchTimer, Counters};
+    use crate::telemetry::{BatchTimer, LiveCounters};
 
     #[test]
     fn event_type_label_cardinality_is_bounded() {
@@ -176,7 +176,7 @@ mod tests {
 
     #[test]
     fn batch_duration_is_measured_until_its_last_event_is_settled() {
-        let (counters, now) = (Arc::<Counters>::default(), Instant::now());
+        let (counters, now) = (Arc::<LiveCounters>::default(), Instant::now());
         let timer = Some(BatchTimer::begin(&counters, now));
         BatchTimer::record_settle(timer.as_ref(), now + Duration::from_secs(2));
         BatchTimer::record_settle(timer.as_ref(), now + Duration::from_secs(7));

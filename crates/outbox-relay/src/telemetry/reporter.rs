@@ -12,8 +12,8 @@ use outbox_core::{Buckets, StoreError, StoreErrorKind};
 use tokio::sync::watch;
 use tokio::time::Instant;
 
-use super::gauges::Gauges;
-use super::health::{Counters, Heartbeat, RouteHealth};
+use super::gauges::LiveGauges;
+use super::health::{Heartbeat, LiveCounters, RouteHealth};
 use super::log_limit::{LogLimit, MESSAGES_PER_PERIOD};
 use super::outage_log::OutageLog;
 use super::status::{DestinationState, RouteStatus};
@@ -34,8 +34,8 @@ const LOCKED_LOG_INTERVAL: Duration = Duration::from_secs(60);
 pub(crate) struct Reporter {
     route: String,
     status: watch::Sender<RouteStatus>,
-    pub(crate) counters: Arc<Counters>,
-    pub(crate) gauges: Arc<Gauges>,
+    pub(crate) counters: Arc<LiveCounters>,
+    pub(crate) gauges: Arc<LiveGauges>,
     heartbeat: Arc<Heartbeat>,
     pub(crate) observers: Observers,
     /// The route belongs to one of many outboxes in this process. It then logs less, because their supervisor logs each
@@ -61,8 +61,8 @@ impl Reporter {
         Self {
             route: route.to_owned(),
             status: watch::Sender::new(connecting),
-            counters: Arc::new(Counters::default()),
-            gauges: Arc::new(Gauges::default()),
+            counters: Arc::new(LiveCounters::default()),
+            gauges: Arc::new(LiveGauges::default()),
             heartbeat: Arc::new(Heartbeat::default()),
             observers: Observers::new(route),
             is_one_of_many_outboxes: false,

@@ -7,7 +7,7 @@ use std::time::{Duration, Instant};
 
 use outbox_core::Buckets;
 use outbox_pg::{Doorbell, PgConfig, PgStore, SchemaName, migrate};
-use outbox_relay::{Relay, RouteConfig, RouteStatus};
+use outbox_relay::{Relay, RouteConfig};
 use sqlx::{Connection as _, Executor as _, PgConnection};
 use tokio::task::JoinSet;
 use tokio_util::sync::CancellationToken;
@@ -91,8 +91,10 @@ pub(super) async fn commits(
         health.push(relay.health().routes()[0].clone());
         running.spawn(relay.run(shutdown.clone().cancelled_owned()));
     }
-    for route in &health {
-        route.watch().wait_for(|status: &RouteStatus| status.buckets >= Buckets::COUNT / relays).await?;
+    for route in &mut health {
+        while route.status().buckets < Buckets::COUNT / relays {
+            route.changed().await.ok_or("the relay has stopped")?;
+        }
     }
     let committed = Arc::new(AtomicI64::new(0));
     let mut connections = Vec::new();

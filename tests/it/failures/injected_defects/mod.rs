@@ -200,7 +200,7 @@ async fn crash_before_acknowledgement(acks_early: bool) -> Verdict {
     if acks_early {
         until("all events are settled", || async { db.count("events").await == 0 }).await;
     } else {
-        until("all events are in flight", || async { relay.health.gauges().in_flight.load(Relaxed) == 5 }).await;
+        until("all events are in flight", || async { relay.health.gauges().in_flight == 5 }).await;
     }
     drop(relay);
     let next = Running::start(config(), FaultyStore::new(&db.url(), Bug::None), Arc::<Recorder>::clone(&recorder));
@@ -238,7 +238,7 @@ async fn crash_of_peer(bug: Bug) -> Verdict {
     }
     tx.commit().await.unwrap();
     until("the survivor has delivered its own events", || async {
-        let held = dying.health.gauges().in_flight.load(Relaxed);
+        let held = dying.health.gauges().in_flight;
         held > 0 && recorder.distinct() as u64 + held == 40
     })
     .await;
@@ -276,8 +276,7 @@ async fn late_write_back(bug: Bug) -> Verdict {
     second.gate.set_open(false);
     let gate = second.gate.clone();
     let second = Running::start(config, FaultyStore::new(&db.url(), Bug::None), Arc::new(second));
-    until("the second relay has the event in flight", || async { second.health.gauges().in_flight.load(Relaxed) == 1 })
-        .await;
+    until("the second relay has the event in flight", || async { second.health.gauges().in_flight == 1 }).await;
     frozen.write_backs.set_open(true);
     let arrivals = if bug == Bug::NoFencing {
         until("the late write-back is done", || async { db.count("dead_letters").await == 1 }).await;

@@ -46,7 +46,7 @@ async fn event_whose_handling_is_lost_is_handled_again_before_its_successor() {
     let database = PgConfig::new(relay.url_for(&primary.url()));
     let builder = Consumer::builder_with_state("test", database, queue.subscriber(), Arc::clone(&gate));
     let consumer = builder.with_pool(pool.clone()).handle(gated).build().unwrap();
-    let status = consumer.health().relay().relay().routes()[0].watch();
+    let route = consumer.health().relay().relay().routes()[0].clone();
     let _running = AbortOnDropHandle::new(tokio::spawn(consumer.run(std::future::pending::<()>())));
     block_in_place(|| {
         block_until("the first event is being handled", || gate.calls.load(SeqCst) >= 1);
@@ -71,7 +71,7 @@ async fn event_whose_handling_is_lost_is_handled_again_before_its_successor() {
     drop(connection);
     // After a slow promotion, the relay's lease has run out and it calls no handler. It still counts as the owner, but
     // reports that it cannot reach the database.
-    let is_cut_off = || status.borrow().store_error.is_some();
+    let is_cut_off = || route.status().store_error.is_some();
     block_in_place(|| block_until("the second event is offered", || gate.calls.load(SeqCst) >= 2 || is_cut_off()));
     drop(pool.acquire().await.unwrap());
     relay.cut();

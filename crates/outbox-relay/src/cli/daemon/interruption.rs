@@ -73,7 +73,7 @@ fn latest_errors(health: &PgRelayHealth) -> Vec<String> {
 /// Describes what a running relay is waiting for, if it has no [`obstacles`].
 fn activity(health: &PgRelayHealth) -> &'static str {
     let routes = health.relay().routes();
-    if routes.iter().any(|route| route.gauges().in_flight.load(Relaxed) > 0) {
+    if routes.iter().any(|route| route.gauges.in_flight.load(Relaxed) > 0) {
         "the relay was waiting for the destination's acknowledgements"
     } else if routes.iter().any(|route| route.status().is_connecting) {
         "the relay had not started to publish"

@@ -13,7 +13,7 @@ use crate::engine::command::{Acked, Command, History};
 use crate::engine::context::Context;
 use crate::engine::queue::Load;
 use crate::engine::window::InFlight;
-use crate::telemetry::{BatchTimer, Counters, LogKind};
+use crate::telemetry::{BatchTimer, LiveCounters, LogKind};
 
 const LOG_TARGET: &str = "outbox_relay::engine::completion";
 
@@ -76,7 +76,7 @@ impl Settler {
     pub(super) fn push(&mut self, cx: &mut Context<'_>, InFlight { event, permit }: InFlight) {
         let Envelope { id, event_id, created_at, .. } = event.envelope;
 
-        Counters::increment(&cx.reporter.counters.published, 1);
+        LiveCounters::increment(&cx.reporter.counters.published, 1);
         cx.reporter.counters.recorded.observe_delivery_latency(created_at);
         cx.reporter.observers.published(&event.envelope);
 
@@ -213,7 +213,7 @@ impl Settler {
     }
 
     fn report_history_loss(&self, cx: &mut Context<'_>, events: &[Acked]) {
-        Counters::increment(&cx.reporter.counters.history_lost, events.len());
+        LiveCounters::increment(&cx.reporter.counters.history_lost, events.len());
 
         if cx.reporter.take_log_permit(LogKind::History, cx.now) {
             tracing::error!(

@@ -9,11 +9,11 @@ use crate::RouteConfig;
 use crate::engine::command::Reason;
 use crate::engine::context::Context;
 use crate::engine::event::{Event, KIND_CRASH, MAX_CRASHES};
-use crate::telemetry::Counters;
+use crate::telemetry::LiveCounters;
 
 /// Counts a failed attempt. Returns the write-back for a retry or, if no attempt is left, a block or a dead letter.
 pub(super) fn retry_or_fail(cx: &mut Context<'_>, event: &mut Event, error: &PublishError) -> WriteBack {
-    Counters::increment(&cx.reporter.counters.failed, 1);
+    LiveCounters::increment(&cx.reporter.counters.failed, 1);
     event.attempts = event.attempts.saturating_add(1);
     // The relay survived the publish, so this write also resets the event's crash count.
     event.reset_crashes();

@@ -17,7 +17,7 @@ use crate::engine::command::{Command, MarkerResult, MarkerStatus, Write, WriteKi
 use crate::engine::context::Context;
 use crate::engine::event::due_at;
 use crate::engine::window::InFlight;
-use crate::telemetry::{BatchTimer, Counters, LogKind, StoreCall};
+use crate::telemetry::{BatchTimer, LiveCounters, LogKind, StoreCall};
 
 const LOG_TARGET: &str = "outbox_relay::engine::completion";
 
@@ -214,14 +214,14 @@ fn apply_committed(cx: &mut Context<'_>, write: Write) {
 
     match write_back.change {
         Change::Dead => {
-            Counters::increment(&counters.dead_letters, 1);
+            LiveCounters::increment(&counters.dead_letters, 1);
             counters.recorded.count_dead_letter(write_back.kind);
             BatchTimer::record_settle(event.timer.as_ref(), cx.now);
             cx.remove(in_flight);
             return;
         }
         Change::Block { delay } => {
-            Counters::increment(&counters.blocked, usize::from(!event.is_blocked()));
+            LiveCounters::increment(&counters.blocked, usize::from(!event.is_blocked()));
             event.has_retry_row = true;
             event.timer = None;
             event.block(reason, delay, cx.now);

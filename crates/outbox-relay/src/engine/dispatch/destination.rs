@@ -32,7 +32,7 @@ use super::streak::DeliveryHistory;
 use crate::RouteConfig;
 use crate::engine::health::{Fault, FaultKind, Health};
 use crate::engine::shared::SharedRoute;
-use crate::telemetry::{Counters, DestinationState};
+use crate::telemetry::{DestinationState, LiveCounters};
 
 /// A destination that has not responded for this long is silent, and may be checked although its breaker is closed.
 pub(super) const SILENT_AFTER: Duration = Duration::from_secs(2);
@@ -54,7 +54,7 @@ pub(crate) struct Destination {
 }
 
 impl Destination {
-    pub(crate) fn new(config: &RouteConfig, counters: &Arc<Counters>, now: Instant) -> Self {
+    pub(crate) fn new(config: &RouteConfig, counters: &Arc<LiveCounters>, now: Instant) -> Self {
         let mut breaker = Breaker::new(config.probe_max);
         breaker.require_check(now);
 

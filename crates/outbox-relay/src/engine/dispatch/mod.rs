@@ -77,7 +77,7 @@ use super::command::{Command, LeaseGrant, MarkerResult, Published, Purpose, Stor
 use super::context::Context;
 use super::health::Health;
 use super::window::InFlight;
-use crate::telemetry::{DestinationState, Gauges};
+use crate::telemetry::{DestinationState, LiveGauges};
 
 /// The target under which the parts of this stage log outcomes.
 const LOG_TARGET: &str = "outbox_relay::engine::dispatch";
@@ -318,7 +318,7 @@ impl Dispatch<'_> {
         cx.reporter.set_destination(state, self.awaits_handler());
 
         let gauges = &cx.reporter.gauges;
-        Gauges::set(&gauges.paused_topics, paused_topics.len());
+        LiveGauges::set(&gauges.paused_topics, paused_topics.len());
         gauges.set_breaker(destination.breaker.state(), destination.has_outage());
     }
 }

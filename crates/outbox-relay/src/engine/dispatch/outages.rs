@@ -16,7 +16,7 @@ use parking_lot::{Mutex, MutexGuard};
 use tokio::time::Instant;
 
 use crate::engine::shared::SharedRoute;
-use crate::telemetry::{Counters, OutageLog};
+use crate::telemetry::{LiveCounters, OutageLog};
 
 /// Tracks, logs and counts the outages of one destination.
 #[derive(Debug)]
@@ -28,11 +28,11 @@ pub(super) struct Outages {
     /// event has been acknowledged since.
     trusts_checks: bool,
     log: Arc<Mutex<OutageLog>>,
-    counters: Arc<Counters>,
+    counters: Arc<LiveCounters>,
 }
 
 impl Outages {
-    pub(super) fn new(route_name: &str, counters: &Arc<Counters>, now: Instant) -> Self {
+    pub(super) fn new(route_name: &str, counters: &Arc<LiveCounters>, now: Instant) -> Self {
         Self {
             current: None,
             changed_at: now,
@@ -81,7 +81,7 @@ impl Outages {
             return;
         }
 
-        Counters::increment(&self.counters.outages, 1);
+        LiveCounters::increment(&self.counters.outages, 1);
         self.changed_at = now;
         self.current = Some(outage);
     }

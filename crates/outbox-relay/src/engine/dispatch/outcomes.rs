@@ -14,7 +14,7 @@ use crate::engine::command::{Published, Purpose, StoreAction};
 use crate::engine::context::Context;
 use crate::engine::event::Event;
 use crate::engine::window::InFlight;
-use crate::telemetry::{Counters, LogKind};
+use crate::telemetry::{LiveCounters, LogKind};
 
 /// Decides what becomes of each event of a call that has returned.
 pub(super) fn handle(
@@ -78,8 +78,8 @@ fn on_acks(cx: &mut Context<'_>, sender: &mut Sender<'_>, acks: Vec<(InFlight, R
     }
 
     for (in_flight, receipt) in acks {
-        Counters::increment(&cx.reporter.counters.duplicates_reported, usize::from(receipt.duplicate));
-        Counters::increment(&cx.reporter.counters.dropped, usize::from(receipt.dropped));
+        LiveCounters::increment(&cx.reporter.counters.duplicates_reported, usize::from(receipt.duplicate));
+        LiveCounters::increment(&cx.reporter.counters.dropped, usize::from(receipt.dropped));
 
         sender.destination.record_ack(cx.now);
         cx.window.raise_limit();

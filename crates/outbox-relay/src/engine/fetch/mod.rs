@@ -38,7 +38,7 @@ use self::turns::{DueJobs, Job, Turns};
 use super::command::{Command, LeaseGrant, ReadKind, Stop, StoreResult};
 use super::context::Context;
 use super::queue::Reload;
-use crate::telemetry::{BatchTimer, Counters, StoreCall};
+use crate::telemetry::{BatchTimer, LiveCounters, StoreCall};
 
 /// Decides what the lane reads next, and queues the events that it returns.
 #[derive(Debug)]
@@ -205,7 +205,7 @@ impl Fetch {
         result: StoreResult<ReadBatch>,
     ) -> ControlFlow<Stop> {
         self.lane_slot.put_back(lane);
-        Counters::increment(&cx.reporter.counters.reads, 1);
+        LiveCounters::increment(&cx.reporter.counters.reads, 1);
 
         match (kind, result) {
             (ReadKind::Forward, Ok(batch)) => self.on_forward_read(cx, grant, batch),
@@ -318,7 +318,7 @@ impl Fetch {
 /// Logs a read, and counts its *late* events: those that committed after the lane had passed their IDs, and that it
 /// found by looking back.
 fn report_read(cx: &Context<'_>, batch: &ReadBatch) {
-    Counters::increment(&cx.reporter.counters.late_look_back, batch.late);
+    LiveCounters::increment(&cx.reporter.counters.late_look_back, batch.late);
     tracing::debug!(
         route = cx.config.name,
         events = batch.events.len(),

@@ -9,7 +9,7 @@ use crate::engine::command::{Command, StoreResult};
 use crate::engine::context::Context;
 use crate::engine::queue::{Refreshed, Waiting};
 use crate::engine::window::InFlight;
-use crate::telemetry::{Gauges, StoreCall};
+use crate::telemetry::{LiveGauges, StoreCall};
 
 const INTERVAL: Duration = Duration::from_secs(1);
 const PAGE: usize = 1_000;
@@ -42,7 +42,7 @@ impl Refresh {
         }
         self.due = cx.now + INTERVAL;
 
-        Gauges::set(&cx.reporter.gauges.blocked, cx.queue.blocked_events());
+        LiveGauges::set(&cx.reporter.gauges.blocked, cx.queue.blocked_events());
 
         if self.offset >= cx.queue.delayed_or_blocked_count() {
             self.offset = 0;

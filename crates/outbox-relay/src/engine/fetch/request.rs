@@ -7,7 +7,7 @@ use outbox_core::{ReadRequest, ReadScope};
 
 use crate::engine::context::Context;
 use crate::engine::queue::Reload;
-use crate::telemetry::Counters;
+use crate::telemetry::LiveCounters;
 
 /// Asks for up to `max_events` new events, or for fewer if this outbox shares its limits with others.
 pub(super) fn forward_read(cx: &mut Context<'_>, max_events: usize) -> ReadRequest {
@@ -34,7 +34,7 @@ pub(super) fn reload(cx: &mut Context<'_>, reload: &Reload) -> ReadRequest {
 fn build(cx: &mut Context<'_>, scope: ReadScope, max_events: usize, max_bytes: usize) -> ReadRequest {
     let spilled = cx.queue.take_newly_spilled();
     cx.recovery.record_spilled(&spilled);
-    Counters::increment(&cx.reporter.counters.spilled, spilled.len());
+    LiveCounters::increment(&cx.reporter.counters.spilled, spilled.len());
 
     let deleted_or_released = cx.queue.take_forgotten();
     // The lane may skip these aggregates, because their events would only be spilled.

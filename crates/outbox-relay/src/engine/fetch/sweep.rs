@@ -6,7 +6,7 @@ use tokio::time::Instant;
 
 use crate::engine::context::Context;
 use crate::engine::event::AggregateHash;
-use crate::telemetry::{Counters, LogKind};
+use crate::telemetry::{LiveCounters, LogKind};
 
 const LOG_TARGET: &str = "outbox_relay::engine::fetch";
 
@@ -72,7 +72,7 @@ pub(super) fn reload_if_missed(cx: &mut Context<'_>, id: i64, aggregate: Aggrega
     }
     cx.queue.reload_missed(aggregate, id);
 
-    Counters::increment(&cx.reporter.counters.late_full_sweep, 1);
+    LiveCounters::increment(&cx.reporter.counters.late_full_sweep, 1);
     if cx.reporter.take_log_permit(LogKind::Sweep, cx.now) {
         tracing::error!(
             target: LOG_TARGET,

@@ -2,7 +2,7 @@
 
 use crate::engine::context::Context;
 use crate::engine::lease::Lease;
-use crate::telemetry::Gauges;
+use crate::telemetry::LiveGauges;
 
 /// The states that others must learn of quickly.
 ///
@@ -38,9 +38,9 @@ impl Announcements {
 pub(super) fn update_gauges(cx: &Context<'_>, rejected_writes: usize) {
     let gauges = &cx.reporter.gauges;
 
-    Gauges::set(&gauges.in_flight, cx.window.events());
+    LiveGauges::set(&gauges.in_flight, cx.window.events());
     // A queued event is stuck if it may wait for long, such as for a retry or a paused topic.
-    Gauges::set(&gauges.waiting, cx.queue.stuck().events);
-    Gauges::set(&gauges.spilled_aggregates, cx.queue.spilled_aggregates());
-    Gauges::set(&gauges.refused_write_backs, rejected_writes);
+    LiveGauges::set(&gauges.waiting, cx.queue.stuck().events);
+    LiveGauges::set(&gauges.spilled_aggregates, cx.queue.spilled_aggregates());
+    LiveGauges::set(&gauges.refused_write_backs, rejected_writes);
 }

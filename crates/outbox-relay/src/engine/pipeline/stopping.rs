@@ -6,7 +6,7 @@ use tokio::time::Instant;
 
 use crate::engine::command::Stop;
 use crate::engine::context::Context;
-use crate::telemetry::Counters;
+use crate::telemetry::LiveCounters;
 
 const LOG_TARGET: &str = "outbox_relay::engine::pipeline";
 
@@ -26,7 +26,7 @@ impl Stopping {
     /// Begins to stop for a reason that the pipeline has found itself.
     pub(super) fn begin(cx: &Context<'_>, reason: Stop, owns_buckets: bool) -> Self {
         if reason == Stop::LeaseLost && owns_buckets {
-            Counters::increment(&cx.reporter.counters.lease_losses, 1);
+            LiveCounters::increment(&cx.reporter.counters.lease_losses, 1);
             tracing::warn!(
                 target: LOG_TARGET,
                 route = cx.config.name,

@@ -75,12 +75,12 @@ impl RouteState {
 
     /// Includes the statistics of the publisher's destinations, if it has several, in the route's metrics from now on.
     pub(super) fn register_destination_stats(&self, publisher: &dyn Publisher) {
-        self.base_metrics.counters().recorded.watch_destinations(&publisher.destination_stats());
+        self.base_metrics.counters.recorded.watch_destinations(&publisher.destination_stats());
     }
 
     /// Keeps the counts of a relay that has stopped, so that the totals never decrease.
     pub(super) fn add_final_counts(&self, stopped: &RouteHealth) {
-        self.base_metrics.counters().absorb(stopped.counters());
+        self.base_metrics.counters.absorb(&stopped.counters);
     }
 
     pub(super) fn record_check(&mut self, check: DestinationCheck) -> Transition {

@@ -61,17 +61,17 @@ impl RouteView<'_> {
         // The counters and gauges are atomics, so they are added to through a shared reference.
         let total = zeroed_metrics(self.state.name());
 
-        let base = self.state.base_metrics.counters();
-        total.counters().absorb(base);
-        total.counters().recorded.watch_destinations(base.recorded.destinations());
-        total.gauges().breaker.store(self.breaker_by_check(), Relaxed);
+        let base = &self.state.base_metrics.counters;
+        total.counters.absorb(base);
+        total.counters.recorded.watch_destinations(base.recorded.destinations());
+        total.gauges.breaker.store(self.breaker_by_check(), Relaxed);
 
         for route in &self.running {
-            total.counters().absorb(route.counters());
+            total.counters.absorb(&route.counters);
 
             // A relay that owns no buckets delivers nothing, so its gauges are left out.
             if route.status().owner {
-                total.gauges().absorb(route.gauges());
+                total.gauges.absorb(&route.gauges);
             }
         }
 

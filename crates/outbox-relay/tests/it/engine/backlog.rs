@@ -37,9 +37,9 @@ async fn stuck_aggregate_with_a_deep_backlog_does_not_starve_others() {
     insert(&store, ["z"]);
     publisher.wait_for(2_001).await;
     assert!(inserted.elapsed() < 2 * poll, "z waited {:?}", inserted.elapsed());
-    let (gauges, spilled) = (running.health.gauges(), &running.health.counters().spilled);
-    assert!(gauges.waiting.load(Relaxed) <= 64 && gauges.spilled_aggregates.load(Relaxed) == 1);
-    assert!(spilled.load(Relaxed) < deep as u64 + 500, "a stuck aggregate must not be reread repeatedly: {spilled:?}");
+    let (gauges, spilled) = (running.health.gauges(), running.health.counters().spilled);
+    assert!(gauges.waiting <= 64 && gauges.spilled_aggregates == 1);
+    assert!(spilled < deep as u64 + 500, "a stuck aggregate must not be reread repeatedly: {spilled:?}");
 
     let (reads, healed) = (store.calls(Call::Read), Instant::now());
     recovered.store(true, Relaxed);
@@ -68,10 +68,10 @@ async fn waiting_events_stay_within_the_queue_limit() {
         let running = run(config, &store, &publisher);
         for _ in 0..100 {
             elapse(300 * MILLI).await;
-            let waiting = running.health.gauges().waiting.load(Relaxed);
+            let waiting = running.health.gauges().waiting;
             assert!(waiting <= 10, "{waiting} events wait in memory");
         }
-        assert!(running.health.counters().spilled.load(Relaxed) >= 300);
+        assert!(running.health.counters().spilled >= 300);
         let reads = store.calls(Call::Read);
         assert!(reads < 5_000, "{reads} reads in 30 s");
         recovered.store(true, Relaxed);
@@ -80,8 +80,8 @@ async fn waiting_events_stay_within_the_queue_limit() {
             assert_eq!((view.delivered().len(), view.copies()), (400, 0));
             assert!(ordering == Ordering::None || view.inversions().is_empty());
         });
-        assert_eq!(running.health.counters().late_full_sweep.load(Relaxed), 0);
-        assert_eq!(running.health.gauges().spilled_aggregates.load(Relaxed), 0);
+        assert_eq!(running.health.counters().late_full_sweep, 0);
+        assert_eq!(running.health.gauges().spilled_aggregates, 0);
         running.stop().await;
     }
 }
@@ -105,14 +105,14 @@ async fn paused_topic_backlog_is_not_reread_repeatedly() {
     config.queue_events = 100;
     let running = run(config, &store, &publisher);
     elapse(SECOND).await;
-    let (spilled, begun) = (running.health.counters().spilled.load(Relaxed), Instant::now());
+    let (spilled, begun) = (running.health.counters().spilled, Instant::now());
     while begun.elapsed() < 50 * SECOND {
         store.insert(&event("o"));
         elapse(SECOND).await;
     }
-    let again = running.health.counters().spilled.load(Relaxed) - spilled;
+    let again = running.health.counters().spilled - spilled;
     assert_eq!(again, 0, "events of the paused topic were read again");
-    assert!(running.health.gauges().waiting.load(Relaxed) <= 101);
+    assert!(running.health.gauges().waiting <= 101);
     recovered.store(true, Relaxed);
     let healed = Instant::now();
     settled(&store).await;
@@ -133,12 +133,11 @@ async fn long_paused_topic_is_rescanned_at_most_once_per_minute() {
     (config.queue_events, config.batch_size, config.window) = (100, 50, 50);
     let running = run(config, &store, &publisher);
     elapse(10 * SECOND).await;
-    let (reads, spilled) = (store.calls(Call::Read), &running.health.counters().spilled);
-    let before = spilled.load(Relaxed);
+    let (reads, before) = (store.calls(Call::Read), running.health.counters().spilled);
     let minutes: u32 = workload(2, 4, 10);
     elapse(minutes * 60 * SECOND).await;
     let (reads, polls) = (store.calls(Call::Read) - reads, u64::from(minutes) * 60_000 / 47);
-    let again = spilled.load(Relaxed) - before;
+    let again = running.health.counters().spilled - before;
     let rescans = u64::from(minutes) + 1;
     assert!(again <= rescans * 1_000, "{again} events were read again in {minutes} minutes");
     assert!(reads <= polls + rescans * 50, "{reads} reads, {polls} of them polls");
@@ -153,7 +152,7 @@ async fn backlog_spread_over_fifty_aggregates_is_delivered_without_spilling() {
     let running = run(config(), &store, &publisher);
     settled(&store).await;
     assert_once_in_order(&store, &publisher, events);
-    assert_eq!(running.health.counters().spilled.load(Relaxed), 0);
+    assert_eq!(running.health.counters().spilled, 0);
     running.stop().await;
 }
 
@@ -196,7 +195,7 @@ async fn stuck_aggregate_does_not_make_the_others_spill() {
     let running = run(config(), &store, &publisher);
     let stuck = events / 50;
     publisher.wait_for(events - stuck).await;
-    let spilled = running.health.counters().spilled.load(Relaxed);
+    let spilled = running.health.counters().spilled;
     assert!(spilled <= stuck as u64, "{spilled} events were spilled, but the stuck aggregate has only {stuck}");
     running.stop().await;
 }

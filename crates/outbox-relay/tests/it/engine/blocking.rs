@@ -1,7 +1,6 @@
 //! With `on_dead = "block"`, a permanently failed event stays in the outbox and blocks its aggregate.
 
 use std::sync::Arc;
-use std::sync::atomic::Ordering::Relaxed;
 
 use outbox_core::{Capabilities, ErrorKind};
 use outbox_fixtures::tier::workload;
@@ -48,8 +47,8 @@ async fn permanently_failed_event_blocks_only_its_aggregate() {
             assert_eq!((view.retries().len(), view.dead_letters().len(), view.pending()), (1, 0, 3));
         });
         let (counters, gauges) = (running.health.counters(), running.health.gauges());
-        assert_eq!((counters.blocked.load(Relaxed), counters.dead_letters.load(Relaxed)), (1, 0));
-        assert_eq!(gauges.blocked.load(Relaxed), 1);
+        assert_eq!((counters.blocked, counters.dead_letters), (1, 0));
+        assert_eq!(gauges.blocked, 1);
 
         publisher.set_script(|_, _| Scripted::Confirm);
         let changed = Instant::now();
@@ -152,9 +151,9 @@ async fn many_blocked_aggregates_stay_within_the_queue_limit_and_resume_in_order
         publisher.wait_for(1).await;
         elapse(5 * SECOND).await;
         let gauges = running.health.gauges();
-        assert!(gauges.waiting.load(Relaxed) <= 20, "{} in memory", gauges.waiting.load(Relaxed));
-        assert!(gauges.spilled_aggregates.load(Relaxed) >= 80);
-        assert_eq!(gauges.blocked.load(Relaxed), blocked as u64);
+        assert!(gauges.waiting <= 20, "{} in memory", gauges.waiting);
+        assert!(gauges.spilled_aggregates >= 80);
+        assert_eq!(gauges.blocked, blocked as u64);
 
         publisher.set_script(|_, _| Scripted::Confirm);
         let changed = Instant::now();

@@ -60,7 +60,7 @@ async fn random_kills_lose_no_event_and_preserve_order() {
             let most = usize::try_from(KILLS).unwrap() * 20;
             assert!(view.copies() <= most, "seed {seed}: {} duplicates after {KILLS} kills", view.copies());
         });
-        assert_eq!(running.health.counters().late_full_sweep.load(std::sync::atomic::Ordering::Relaxed), 0);
+        assert_eq!(running.health.counters().late_full_sweep, 0);
         running.stop().await;
     }
 }

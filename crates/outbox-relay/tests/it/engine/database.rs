@@ -1,7 +1,6 @@
 //! Database outages, lost responses, restarts and full sweeps.
 
 use std::sync::Arc;
-use std::sync::atomic::Ordering::Relaxed;
 
 use outbox_core::{ErrorKind, StoreErrorKind};
 use outbox_fixtures::tier::workload;
@@ -97,7 +96,7 @@ async fn failed_publish_is_counted_as_one_attempt_even_if_its_write_back_is_retr
     });
     assert_eq!(publisher.view(|view| view.times(events[0].event_id)), 1);
     assert_eq!(publisher.delivered_ids(), [4]);
-    assert_eq!(running.health.counters().failed.load(Relaxed), 1);
+    assert_eq!(running.health.counters().failed, 1);
     running.stop().await;
 }
 
@@ -173,7 +172,7 @@ async fn full_sweep_delivers_an_event_that_normal_reads_missed_and_counts_no_oth
     let interval: u32 = workload(20, 60, 60);
     config.full_sweep_interval = interval * SECOND;
     let running = run(config, &store, &publisher);
-    let late = &running.health.counters().late_full_sweep;
+    let late = || running.health.counters().late_full_sweep;
     for n in 0..5 * interval {
         let mut slow = store.begin();
         slow.insert(&event("slow"));
@@ -183,12 +182,12 @@ async fn full_sweep_delivers_an_event_that_normal_reads_missed_and_counts_no_oth
     }
     settled(&store).await;
     assert!(store.calls(Call::Sweep) >= 2);
-    assert_eq!(late.load(Relaxed), 0);
+    assert_eq!(late(), 0);
     let hidden = store.insert_with_id(5, &event("hidden"));
     elapse(SECOND).await;
     assert!(store.view(|view| view.contains(hidden.id)), "normal reads must miss this event");
     settled(&store).await;
-    assert_eq!(late.load(Relaxed), 1);
+    assert_eq!(late(), 1);
     assert_eq!(publisher.delivered_ids().last(), Some(&hidden.id));
     running.stop().await;
 }

@@ -1,7 +1,6 @@
 //! Normal delivery: each event arrives once and in order, using few store calls.
 
 use std::sync::Arc;
-use std::sync::atomic::Ordering::Relaxed;
 
 use outbox_core::{Capabilities, ErrorKind};
 use outbox_relay::Ordering;
@@ -28,7 +27,7 @@ async fn ten_thousand_events_arrive_once_and_in_order() {
             capabilities.keeps_order_in_batch || overlaps == 0,
             "{overlaps} events were sent while a predecessor was in flight"
         );
-        assert_eq!(running.health.counters().published.load(Relaxed), 10_000);
+        assert_eq!(running.health.counters().published, 10_000);
         running.stop().await;
     }
 }
@@ -92,7 +91,7 @@ async fn late_commit_is_delivered_before_its_successor() {
     assert_eq!(publisher.delivered_ids()[50..], [first.id, next[0].id]);
     assert!(first.id < others[0].id);
     let counters = running.health.counters();
-    assert_eq!([counters.late_look_back.load(Relaxed), counters.late_full_sweep.load(Relaxed)], [1, 0]);
+    assert_eq!([counters.late_look_back, counters.late_full_sweep], [1, 0]);
     running.stop().await;
 }
 

@@ -74,9 +74,17 @@ impl Running {
 
     /// Waits until the status satisfies the predicate.
     pub(crate) async fn status(&self, wanted: impl FnMut(&RouteStatus) -> bool) {
-        let mut watch = self.health.watch();
-        let seen = tokio::time::timeout(outbox_testkit::memory::PATIENCE, watch.wait_for(wanted)).await;
+        let seen = tokio::time::timeout(outbox_testkit::memory::PATIENCE, wait_for(&self.health, wanted)).await;
         assert!(seen.is_ok(), "timed out waiting for the expected status: {:?}", self.health.status());
+    }
+}
+
+/// Waits without a limit until the route's status satisfies the predicate.
+pub(crate) async fn wait_for(health: &RouteHealth, mut wanted: impl FnMut(&RouteStatus) -> bool) {
+    let mut health = health.clone();
+    let mut status = health.status();
+    while !wanted(&status) {
+        status = health.changed().await.expect("the route runs");
     }
 }
 

@@ -5,7 +5,7 @@ use std::sync::atomic::Ordering::Relaxed;
 use std::sync::{Arc, Mutex};
 
 use outbox_core::{ErrorKind, PublishError, StoreErrorKind};
-use outbox_relay::{RouteHealth, RouteStatus};
+use outbox_relay::RouteHealth;
 use outbox_testkit::memory::{Call, Fault, MemoryPublisher, MemoryStore, Scripted};
 use tokio::time::Instant;
 
@@ -17,10 +17,10 @@ use crate::engine::fixture::{
 /// Records the route's not-ready reason at every later status change.
 fn record(health: &RouteHealth) -> Arc<Mutex<Vec<Option<String>>>> {
     let seen = Arc::new(Mutex::new(Vec::new()));
-    let (mut watch, into) = (health.watch(), Arc::clone(&seen));
+    let (mut health, into) = (health.clone(), Arc::clone(&seen));
     tokio::spawn(async move {
-        while watch.changed().await.is_ok() {
-            let reason = RouteStatus::not_ready(&watch.borrow_and_update());
+        while let Some(status) = health.changed().await {
+            let reason = status.not_ready();
             into.lock().expect("the mutex is not poisoned").push(reason);
         }
     });
@@ -56,7 +56,7 @@ async fn publish_failures_count_as_one_outage_even_if_health_checks_pass_in_betw
         }
         let (seen, turns) = (record(&running.health), running.health.turns());
         elapse(60 * SECOND).await;
-        let outages = running.health.counters().outages.load(Relaxed);
+        let outages = running.health.counters().outages;
         let flickers = seen.lock().unwrap().iter().filter(|reason| reason.is_none()).count();
         if kind != ErrorKind::Unconfirmed {
             assert!(outages <= most, "{kind}: {outages} outages reported");
@@ -95,7 +95,7 @@ async fn partial_batch_success_does_not_end_an_outage() {
     let calls = publisher.view(|view| view.publishes()) - calls;
     assert!(calls < 90, "{calls} calls in a minute");
     assert!(seen.lock().unwrap().iter().all(Option::is_some), "{seen:?}");
-    assert_eq!(running.health.counters().outages.load(Relaxed), 1);
+    assert_eq!(running.health.counters().outages, 1);
     assert!(publisher.view(|view| view.delivered().len()) > 200, "other events are still delivered");
     running.stop().await;
 }

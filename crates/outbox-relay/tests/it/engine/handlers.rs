@@ -1,7 +1,6 @@
 //! A handler that is down or slow holds only its own event type.
 
 use std::borrow::Cow;
-use std::sync::atomic::Ordering::Relaxed;
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
@@ -115,7 +114,7 @@ async fn spilled_backlog_of_a_slow_handler_is_handled_in_order_at_full_speed() {
     settled(&store).await;
     assert!(started.elapsed() < 56 * SECOND, "24 rounds of 2 s took {:?}", started.elapsed());
     assert_once_in_order(&store, &handlers.slow, 144);
-    let spilled = running.health.counters().spilled.load(Relaxed);
+    let spilled = running.health.counters().spilled;
     assert!((1..4 * 144).contains(&spilled), "{spilled}");
     running.stop().await;
 }

@@ -1,7 +1,6 @@
 //! An event that is blocked because it has used up its attempts is tried again every `retry_max`, and stops nothing
 //! else meanwhile.
 
-use std::sync::atomic::Ordering::Relaxed;
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
@@ -14,7 +13,7 @@ use tokio::time::Instant;
 use crate::engine::crashing_events::crash_twice;
 use crate::engine::fixture::{
     MILLI, ROUTE, Running, SECOND, assert_no_retries_or_dead_letters, assert_once_in_order, config, elapse, insert,
-    run, settled,
+    run, settled, wait_for,
 };
 
 const RETRY_MAX: Duration = Duration::from_secs(20);
@@ -58,15 +57,14 @@ async fn block(config: RouteConfig, store: &MemoryStore, publisher: &Arc<impl Pu
         elapse(SECOND).await;
     }
     elapse(2 * SECOND).await;
-    assert_eq!(running.health.gauges().blocked.load(Relaxed), events as u64);
+    assert_eq!(running.health.gauges().blocked, events as u64);
     running
 }
 
 /// Lets time pass, and asserts that the route is ready throughout.
 async fn stays_ready(running: &Running, time: Duration) {
-    let mut status = running.health.watch();
     let is_unready = |status: &RouteStatus| status.not_ready().is_some();
-    let became_unready = tokio::time::timeout(time, status.wait_for(is_unready)).await.is_ok();
+    let became_unready = tokio::time::timeout(time, wait_for(&running.health, is_unready)).await.is_ok();
     assert!(!became_unready, "{:?}", running.health.status());
 }
 
@@ -110,19 +108,19 @@ async fn failing_tries_keep_the_event_blocked_and_the_quiet_route_ready() {
             publisher.set_script(bad_get(Scripted::hold(&hold, response.clone())));
             for second in 0..RETRY_MAX.as_secs() + 3 {
                 stays_ready(&running, SECOND).await;
-                assert_eq!((blocked_rows(&store), running.health.gauges().blocked.load(Relaxed)), (1, 1));
+                assert_eq!((blocked_rows(&store), running.health.gauges().blocked), (1, 1));
                 assert!(second > 10 || publisher.view(|view| view.in_flight()) == 0, "{response:?}: tried too early");
             }
             hold.release();
             stays_ready(&running, 3 * SECOND).await;
             assert_eq!(attempts(&store, 1), attempt, "{response:?}");
         }
-        assert_eq!(running.health.counters().blocked.load(Relaxed), 1);
+        assert_eq!(running.health.counters().blocked, 1);
 
         publisher.set_script(|_, _| Scripted::Confirm);
         stays_ready(&running, RETRY_MAX + 2 * SECOND).await;
         assert_once_in_order(&store, &publisher, 2);
-        assert_eq!(running.health.gauges().blocked.load(Relaxed), 0);
+        assert_eq!(running.health.gauges().blocked, 0);
         running.stop().await;
     }
 }
@@ -225,7 +223,7 @@ async fn evicted_events_stay_visible_and_drain_in_order() {
 
         for _ in 0..2 * RETRY_MAX.as_secs() {
             elapse(SECOND).await;
-            assert_eq!(running.health.gauges().blocked.load(Relaxed), events as u64);
+            assert_eq!(running.health.gauges().blocked, events as u64);
         }
         assert!(store.view(|view| view.retries().iter().all(|row| (2..=3).contains(&row.attempts))), "{ordering:?}");
 

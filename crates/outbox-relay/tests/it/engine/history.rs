@@ -1,7 +1,6 @@
 //! Failed history inserts may lose history rows, but never affect delivery.
 
 use std::sync::Arc;
-use std::sync::atomic::Ordering::Relaxed;
 
 use outbox_core::StoreErrorKind;
 use outbox_testkit::memory::{Call, Fault, MemoryPublisher, MemoryStore};
@@ -28,7 +27,7 @@ async fn events_are_deleted_without_a_history_copy_after_history_inserts_fail_fo
     assert_eq!(running.health.status().not_ready(), None, "history failures do not affect readiness");
     settled(&store).await;
     assert!(begun.elapsed() < 35 * SECOND, "{:?}", begun.elapsed());
-    assert_eq!(running.health.counters().history_lost.load(Relaxed), 100);
+    assert_eq!(running.health.counters().history_lost, 100);
     assert_once_in_order(&store, &publisher, 100);
     running.stop().await;
 }
@@ -41,7 +40,7 @@ async fn brief_history_failure_loses_no_history() {
     let running = run(config(), &store, &publisher);
     insert(&store, 0..500);
     settled(&store).await;
-    assert_eq!(running.health.counters().history_lost.load(Relaxed), 0);
+    assert_eq!(running.health.counters().history_lost, 0);
     assert_eq!(store.calls(Call::SettleWithoutHistory), 0);
     assert_once_in_order(&store, &publisher, 500);
     running.stop().await;
@@ -63,6 +62,6 @@ async fn history_failures_delay_neither_delivery_nor_shutdown() {
     let health = running.health.clone();
     running.stop().await;
     assert!(begun.elapsed() < 6 * SECOND, "{:?}", begun.elapsed());
-    assert_eq!(health.counters().history_lost.load(Relaxed), 5_000);
+    assert_eq!(health.counters().history_lost, 5_000);
     assert_once_in_order(&store, &publisher, 5_000);
 }

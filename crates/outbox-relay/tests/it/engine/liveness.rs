@@ -11,7 +11,7 @@ use outbox_testkit::memory::{Call, Fault, Hold, MemoryPublisher, MemoryStore, Sc
 use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 
-use crate::engine::fixture::{SECOND, config, dead_lettering, elapse, insert, run, settled};
+use crate::engine::fixture::{SECOND, config, dead_lettering, elapse, insert, run, settled, wait_for};
 
 #[tokio::test(start_paused = true)]
 async fn route_is_not_reported_as_stuck_while_idle_awaiting_the_database_or_in_an_outage() {
@@ -246,8 +246,7 @@ async fn panic_in_the_capabilities_check_or_close_method_of_a_publisher_does_not
         let running = tokio::spawn(relay.run(shutdown.clone().cancelled_owned()));
         if method == Method::Check {
             let is_reported = |reason: Option<String>| reason.is_some_and(|reason| reason.contains("check panicked"));
-            let mut watch = health.routes()[0].watch();
-            watch.wait_for(|status| is_reported(status.not_ready())).await.expect("the route runs");
+            wait_for(&health.routes()[0], |status| is_reported(status.not_ready())).await;
         }
         if method != Method::Capabilities {
             settled(&store).await;

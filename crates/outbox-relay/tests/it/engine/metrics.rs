@@ -10,7 +10,7 @@ use outbox_testkit::memory::{MemoryPublisher, MemoryStore, Scripted};
 use tokio::task::JoinHandle;
 use tokio_util::sync::CancellationToken;
 
-use crate::engine::fixture::{ROUTE, SECOND, config, dead_lettering, elapse, event, insert, settled};
+use crate::engine::fixture::{ROUTE, SECOND, config, dead_lettering, elapse, event, insert, settled, wait_for};
 
 struct Running {
     health: RelayHealth,
@@ -44,8 +44,8 @@ impl Running {
     }
 
     async fn wait(&self, wanted: impl FnMut(&outbox_relay::RouteStatus) -> bool) {
-        let mut watch = self.health.routes()[0].watch();
-        let seen = tokio::time::timeout(outbox_testkit::memory::PATIENCE, watch.wait_for(wanted)).await;
+        let waiting = wait_for(&self.health.routes()[0], wanted);
+        let seen = tokio::time::timeout(outbox_testkit::memory::PATIENCE, waiting).await;
         assert!(seen.is_ok(), "timed out waiting for the expected status");
     }
 

@@ -40,10 +40,10 @@ async fn lost_lease_stops_publishing_and_the_new_owner_preserves_order() {
     assert_eq!(publisher.delivered_ids(), [1, 2, 3]);
     let publishes = publisher.view(|view| view.publishes());
     elapse(60 * SECOND).await;
-    assert_eq!(old.health.counters().lease_losses.load(Relaxed), 1);
+    assert_eq!(old.health.counters().lease_losses, 1);
     insert(&store, ["a", "b"]);
     settled(&store).await;
-    assert_eq!(old.health.counters().published.load(Relaxed), 0);
+    assert_eq!(old.health.counters().published, 0);
     assert!(publisher.view(|view| view.publishes()) > publishes);
     hold.release();
     publisher.wait_for(6).await;
@@ -111,7 +111,7 @@ async fn lease_is_renewed_during_a_long_publish() {
     assert_eq!(store.view(|view| view.pending()), 2);
     settled(&store).await;
     assert_once_in_order(&store, &publisher, 2);
-    assert_eq!(owner.health.counters().lease_losses.load(Relaxed), 0);
+    assert_eq!(owner.health.counters().lease_losses, 0);
     let renewals = store.calls(Call::Renew);
     assert!((90..=130).contains(&renewals), "{renewals} renewals in 100 s beside another relay");
     owner.stop().await;

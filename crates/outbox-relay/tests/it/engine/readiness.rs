@@ -81,3 +81,23 @@ async fn paused_route_is_ready_while_its_destination_is_down() {
     }
     running.stop().await;
 }
+
+#[tokio::test(start_paused = true)]
+async fn health_returns_snapshots_and_each_change_once() {
+    let (store, publisher) = (MemoryStore::new(), Arc::new(MemoryPublisher::new()));
+    let running = run(config(), &store, &publisher);
+    let mut health = running.health.clone();
+    let before = health.counters();
+
+    insert(&store, ["a"]);
+    publisher.wait_for(1).await;
+    elapse(5 * SECOND).await;
+    assert_eq!((before.published, health.counters().published), (0, 1));
+    assert_eq!(health.gauges().breaker, outbox_core::BreakerState::Closed);
+    assert!(health.changed().await.unwrap().owner);
+    assert!(tokio::time::timeout(60 * SECOND, health.changed()).await.is_err(), "an idle route does not change");
+
+    running.stop().await;
+    assert!(health.changed().await.unwrap().ended);
+    assert_eq!(health.changed().await, None);
+}

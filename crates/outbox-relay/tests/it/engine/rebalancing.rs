@@ -226,7 +226,7 @@ async fn relay_with_its_full_share_learns_of_buckets_from_a_late_acquisition() {
     insert(&store, 0..500);
     settled(&store).await;
     store.wait_until(|view| is_fair(view, &[&a, &c])).await;
-    assert_eq!(first.health.counters().lease_losses.load(Relaxed), 0);
+    assert_eq!(first.health.counters().lease_losses, 0);
     first.stop().await;
     third.stop().await;
 }
@@ -257,7 +257,7 @@ async fn read_results_are_ignored_for_buckets_that_changed_owner_during_the_read
         assert_eq!(view.inversions(), []);
         assert_eq!((view.delivered().len(), view.copies()), (1_000, 0));
     });
-    assert_eq!(first.health.counters().late_full_sweep.load(Relaxed), 0);
+    assert_eq!(first.health.counters().late_full_sweep, 0);
     first.stop().await;
 }
 

@@ -161,7 +161,7 @@ async fn rejected_write_back_delays_only_its_event() {
     store.wait_until(|view| view.dead_letters().len() == 499).await;
     elapse(SECOND).await;
     assert_eq!(health.status().not_ready(), None, "one rejected row is not an outage");
-    assert_eq!(health.gauges().refused_write_backs.load(Relaxed), 1);
+    assert_eq!(health.gauges().refused_write_backs, 1);
     let statements = rejecting.statements.lock().unwrap().len();
     assert!(statements < 60, "{statements} statements for one bad row of 500");
 
@@ -244,7 +244,7 @@ async fn shutdown_does_not_wait_for_a_rejected_write_back() {
     let (health, shutdown) = (relay.health().routes()[0].clone(), CancellationToken::new());
     let task = tokio::spawn(relay.run(shutdown.clone().cancelled_owned()));
     elapse(5 * SECOND).await;
-    assert_eq!(health.gauges().refused_write_backs.load(Relaxed), 1);
+    assert_eq!(health.gauges().refused_write_backs, 1);
     let asked = tokio::time::Instant::now();
     shutdown.cancel();
     task.await.unwrap().unwrap();

@@ -1,7 +1,6 @@
 //! Retries, dead letters and operator actions for events that the broker rejects.
 
 use std::sync::Arc;
-use std::sync::atomic::Ordering::Relaxed;
 use std::time::Duration;
 
 use outbox_core::{Change, ErrorKind, Selection, Store as _, WriteBack};
@@ -86,7 +85,7 @@ async fn rejected_event_is_dead_lettered_before_its_successor_is_sent() {
         let dead: Vec<_> = view.dead_letters().iter().map(|dead| (dead.envelope.id, dead.kind.as_str())).collect();
         assert_eq!(dead, [(1, "rejected")]);
     });
-    assert_eq!(running.health.counters().dead_letters.load(Relaxed), 1);
+    assert_eq!(running.health.counters().dead_letters, 1);
     assert_eq!(publisher.view(|view| view.publishes()), 2);
     running.stop().await;
 }

@@ -2,7 +2,6 @@
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
-use std::sync::atomic::Ordering::Relaxed;
 
 use outbox_core::{ErrorKind, NewEvent, Payload, PublishError, Publisher, StoreErrorKind};
 use outbox_fixtures::tier::{is_full, workload};
@@ -119,9 +118,9 @@ async fn failing_routes_do_not_slow_a_healthy_route() {
         assert!(inserted.elapsed() < 200 * MILLI, "in part {part} it took {:?}", inserted.elapsed());
         for route in &running.health.routes()[..3] {
             let gauges = route.gauges();
-            let held = gauges.in_flight.load(Relaxed) + gauges.waiting.load(Relaxed);
+            let held = gauges.in_flight + gauges.waiting;
             assert!(held <= 151, "{} holds {held} events", route.name());
-            assert!(gauges.spilled_aggregates.load(Relaxed) <= 600, "{}", route.name());
+            assert!(gauges.spilled_aggregates <= 600, "{}", route.name());
             assert!(route.status().not_ready().is_some(), "{} is failing but reports ready", route.name());
         }
         assert_eq!(running.health.routes()[3].status().not_ready(), None);
@@ -146,7 +145,7 @@ async fn hanging_publisher_does_not_block_other_routes() {
         store.insert(&of(["a", "b"][number % 2], number, "changed"));
     }
     healthy.wait_for(1_000).await;
-    assert!(running.health.routes()[0].gauges().in_flight.load(Relaxed) > 0);
+    assert!(running.health.routes()[0].gauges().in_flight > 0);
     hold.release();
     running.stop().await;
 }

@@ -214,6 +214,6 @@ async fn two_thousand_unconfirmed_events_drain_quickly_alongside_new_ones() {
     publisher.view(|view| assert_eq!((view.delivered().len(), view.copies()), (arrived, 0)));
     // At most one attempt is used: by an event that was sent alone and lost its acknowledgement just before the broker
     // recovered.
-    assert!(running.health.counters().failed.load(Relaxed) <= 1);
+    assert!(running.health.counters().failed <= 1);
     running.stop().await;
 }

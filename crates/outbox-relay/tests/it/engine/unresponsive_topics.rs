@@ -36,7 +36,7 @@ async fn unresponsive_topic_does_not_delay_other_topics_and_its_events_use_no_at
         assert_eq!(store.view(|view| view.pending()), 3, "the other topic's event is delivered");
     }
     assert_no_retries_or_dead_letters(&store);
-    assert_eq!(running.health.counters().outages.load(Relaxed), 0);
+    assert_eq!(running.health.counters().outages, 0);
     recovered.store(true, Relaxed);
     settled(&store).await;
     publisher
