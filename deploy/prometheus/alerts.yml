@@ -397,14 +397,6 @@ groups:
           summary: "{{ $labels.instance }} is not receiving commit notifications"
           description: Delivery continues by polling every 50 ms. Behind a pooler, set database.listen_url to a direct connection.
 
-      - alert: OutboxHistoryLost
-        expr: sum by (job, outbox, route) (increase(outbox_history_lost_total[15m])) > 0
-        labels: { severity: warning }
-        annotations:
-          runbook: docs/operations/OutboxHistoryLost.md
-          summary: "{{ with $labels.outbox }}{{ . }}: {{ end }}Route {{ $labels.route }}: history writes failed"
-          description: The events were delivered but cannot be replayed. See the relay log for the database error.
-
       - alert: OutboxOldWriter
         expr: max by (job, outbox) (outbox_oldest_writer_age_seconds) > 600
         labels: { severity: warning }

@@ -15,7 +15,6 @@ tests:
       - { series: 'outbox_late_events_total{job="relay",instance="a",route="orders",found_by="look_back"}', values: '0+7x80' }
       - { series: 'outbox_listener_up{job="relay",instance="a",route="*"}', values: '1x80' }
       - { series: 'outbox_unrouted_oldest_age_seconds{job="relay",instance="a",route="*"}', values: '0x80' }
-      - { series: 'outbox_history_lost_total{job="relay",instance="a",route="orders"}', values: '5x80' }
       - { series: 'outbox_oldest_writer_age_seconds{job="relay",instance="a",route="*"}', values: '2x80' }
       # Two relays share the route.
       - { series: 'outbox_buckets_owned{job="relay",instance="a",route="orders"}', values: '32x80' }
@@ -35,7 +34,6 @@ tests:
       - { eval_time: 20m, alertname: OutboxLookBackMissed }
       - { eval_time: 20m, alertname: OutboxUnrouted }
       - { eval_time: 20m, alertname: OutboxListenerDown }
-      - { eval_time: 20m, alertname: OutboxHistoryLost }
       - { eval_time: 20m, alertname: OutboxNoOwner }
       - { eval_time: 20m, alertname: OutboxOldWriter }
       - { eval_time: 20m, alertname: OutboxGaugesMissing }
@@ -91,7 +89,6 @@ tests:
       - { series: 'outbox_late_events_total{job="relay",instance="a",route="orders",found_by="full_sweep"}', values: '0x4 1x120' }
       - { series: 'outbox_listener_up{job="relay",instance="a",route="*"}', values: '0x120' }
       - { series: 'outbox_unrouted_oldest_age_seconds{job="relay",instance="a",route="*"}', values: '0+15x120' }
-      - { series: 'outbox_history_lost_total{job="relay",instance="a",route="orders"}', values: '0+3x120' }
       - { series: 'outbox_oldest_writer_age_seconds{job="relay",instance="a",route="*"}', values: '0+15x120' }
       - { series: 'outbox_buckets_owned{job="relay",instance="a",route="orders"}', values: '32x120' }
       - { series: 'outbox_batch_duration_seconds_bucket{job="relay",instance="a",route="orders",le="2.5"}', values: '0+5x120' }
@@ -111,7 +108,6 @@ tests:
           - { labels: '{alertname="OutboxLookBackMissed"}', value: 1 }
           - { labels: '{alertname="OutboxUnrouted"}', value: 1 }
           - { labels: '{alertname="OutboxListenerDown"}', value: 1 }
-          - { labels: '{alertname="OutboxHistoryLost"}', value: 1 }
           - { labels: '{alertname="OutboxNoOwner"}', value: 1 }
           - { labels: '{alertname="OutboxOldWriter"}', value: 1 }
 

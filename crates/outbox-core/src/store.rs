@@ -97,27 +97,16 @@ pub trait Store: fmt::Debug + Send + Sync + 'static {
 
     /// Deletes confirmed events, and returns the row IDs of those that it could **not** delete because they are locked.
     ///
-    /// It also copies the events to the store's history of published events, if there is one. Unfenced and idempotent:
-    /// a missing event is not an error. `route` only selects the connections to use.
+    /// If the store keeps a history of published events, it must not delete an event without copying it there. Unfenced
+    /// and idempotent: a missing event is not an error. `route` only selects the connections to use.
     ///
     /// An event is *locked* if another session, such as an abandoned transaction, holds its row. The call waits only
     /// briefly for that. Retry the locked events after a backoff, with [`Confirmed::locked`] set.
     ///
     /// # Errors
-    /// Fails on a database error. The events may or may not have been deleted; retry the call. Returns
-    /// [`StoreErrorKind::HistoryRefused`](crate::StoreErrorKind::HistoryRefused) if only the history insert failed, in
-    /// which case nothing was deleted. A store may return
+    /// Fails on a database error. The events may or may not have been deleted; retry the call. A store may return
     /// [`StoreErrorKind::Restarted`](crate::StoreErrorKind::Restarted) to have the events read and published again.
     async fn settle(&self, route: &str, confirmed: &[Confirmed]) -> Result<Vec<i64>, StoreError>;
-
-    /// Like [`Store::settle`], but writes no history. Used for events whose history insert failed. A store without
-    /// history can treat the two alike.
-    ///
-    /// # Errors
-    /// Fails on a database error; retry the call.
-    async fn settle_without_history(&self, route: &str, confirmed: &[Confirmed]) -> Result<Vec<i64>, StoreError> {
-        self.settle(route, confirmed).await
-    }
 
     /// Moves scheduled events that are due into the outbox, ordered by due time. It moves the events of all routes;
     /// `route` only selects the connections to use.

@@ -66,8 +66,6 @@ pub enum StoreErrorKind {
     Unprepared,
     /// The server was restarted or replaced, or its IDs were reset. Cached state about IDs is invalid.
     Restarted,
-    /// The history insert for published events failed, possibly because of a single event. Does not block delivery.
-    HistoryRefused,
     /// Any other failure.
     Failed,
 }
@@ -80,7 +78,6 @@ impl StoreErrorKind {
             Self::Unavailable => "unavailable",
             Self::Unprepared => "unprepared",
             Self::Restarted => "restarted",
-            Self::HistoryRefused => "history refused",
             Self::Failed => "failed",
         }
     }

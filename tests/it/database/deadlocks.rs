@@ -178,7 +178,7 @@ async fn confirm_late(url: String, end: CancellationToken) {
 async fn settle(store: &PgStore, confirmed: &[Confirmed]) {
     while let Err(error) = store.settle("orders", confirmed).await {
         let is_moved = format!("{error:?}").contains("violates partition constraint");
-        assert!(error.kind() == StoreErrorKind::HistoryRefused && is_moved, "{error:?}");
+        assert!(error.kind() == StoreErrorKind::Failed && is_moved, "{error:?}");
     }
 }
 

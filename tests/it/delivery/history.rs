@@ -1,4 +1,4 @@
-//! The history keeps published events unchanged for the retention period and replays them, without delaying delivery.
+//! The history keeps published events unchanged for the retention period and replays them.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -6,8 +6,10 @@ use outbox_pg::{SchemaName, migrate};
 use serde_json::Value;
 use sqlx::{AssertSqlSafe, PgConnection};
 
+use crate::fixtures::commands::call;
 use crate::fixtures::database::{Database, run};
 use crate::fixtures::deadline::{is_full, until};
+use crate::fixtures::polling::until_command;
 use crate::fixtures::relay::RelayConfig;
 
 /// Inserts 300 events for ten aggregates, with a mix of payload types and headers.
@@ -161,29 +163,28 @@ async fn dead_letters_are_deleted_after_retention_period() {
     run(&mut conn, &format!("DROP OWNED BY \"{login}\"; DROP ROLE \"{login}\"")).await;
 }
 
-/// The history table rejects some events and then all of them. Each is still delivered once and eventually deleted.
+/// A repair or `inbox verify` would miss an event that was deleted without its copy.
 #[tokio::test(flavor = "multi_thread")]
-async fn rejected_history_insert_does_not_block_or_duplicate_delivery() {
+async fn event_stays_until_the_history_accepts_it_and_is_delivered_once() {
     let db = Database::shared("history_refuses");
     let config = RelayConfig::new(&db.url());
     let mut conn = db.connect().await;
     run(&mut conn, "ALTER TABLE outbox.history ADD CONSTRAINT picky CHECK (aggregate_id <> '7')").await;
     let config = config.with("history.keep", "7d").with("route.0.stdout", "{}");
-    let relay = config.with("relay.lease", "15s").start().await;
+    let relay = config.start().await;
     run(&mut conn, EVENTS).await;
     until("only the rejected events remain in the outbox", || async {
         (db.count("events").await, db.count("history").await) == (30, 270)
     })
     .await;
-    assert!(relay.reason().await.is_empty(), "a history failure must not affect readiness");
-    run(&mut conn, "ALTER TABLE outbox.history ADD CONSTRAINT closed CHECK (attempts < 0) NOT VALID").await;
-    run(&mut conn, EVENTS).await;
-    until("all events arrive", || std::future::ready(relay.output().lines().count() == 600)).await;
+    until_command("status reports them", async || call(&config, "status").1.contains("cannot delete")).await;
+
+    run(&mut conn, "ALTER TABLE outbox.history DROP CONSTRAINT picky").await;
+    until("every event is in the history", || async { db.count("history").await == 300 }).await;
     let output = relay.output();
     let events: BTreeSet<String> = arrived(&output).into_values().flatten().collect();
-    assert_eq!((events.len(), output.lines().count()), (600, 600), "no event is duplicated");
-    assert_eq!(relay.stop().await, Some(0));
-    assert_eq!((db.count("events").await, db.count("history").await), (0, 270));
+    assert_eq!((events.len(), output.lines().count()), (300, 300), "no event is duplicated");
+    assert_eq!((relay.stop().await, db.count("events").await), (Some(0), 0));
     assert_eq!((db.count("retries").await, db.count("dead_letters").await), (0, 0));
 }
 

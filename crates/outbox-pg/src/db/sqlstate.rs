@@ -30,5 +30,3 @@ pub(crate) const REJECTED_TEXT: States = States(&["22P05", "22021", "23514"]);
 pub(crate) const REJECTED_VALUE: States = States(&["22", "23514", "54"]);
 /// Invalid authorization, or the protocol violation with which PgBouncer reports it.
 pub(crate) const LOGIN_REJECTED: States = States(&["28", "08P01"]);
-/// Outages, login failures and rollbacks, which could hit any statement.
-pub(crate) const UNRELATED_TO_STATEMENT: States = States(&["08", "28", "3D", "40", "57", "25006", "53300"]);

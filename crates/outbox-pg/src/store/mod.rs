@@ -243,23 +243,6 @@ impl PgStore {
         self.config.check_routes(routes).map_err(|error| StoreError::new(StoreErrorKind::Unprepared, error.to_string()))
     }
 
-    /// Settles acknowledged events, and keeps copies as `history` says. Returns the IDs of those that remain, because
-    /// other sessions have locked their rows.
-    async fn settle_with(
-        &self,
-        route: &str,
-        confirmed: &[Confirmed],
-        history: History,
-    ) -> Result<Vec<i64>, StoreError> {
-        // If the route copies events into queues, a failover may have lost some of those copies. Copy them again before
-        // the originals are deleted.
-        if let Some(queues) = &self.queues {
-            queues.restore_lost_copies(route).await?;
-        }
-
-        self.settler.settle(&self.sessions(route), confirmed, history, self.server_fences.get(route)).await
-    }
-
     /// Opens a lane for the events that `matching` and `buckets` select.
     async fn new_lane(
         &self,
@@ -338,7 +321,13 @@ impl Store for PgStore {
     }
 
     async fn settle(&self, route: &str, confirmed: &[Confirmed]) -> Result<Vec<i64>, StoreError> {
-        self.settle_with(route, confirmed, self.history).await
+        // If the route copies events into queues, a failover may have lost some of those copies. Copy them again before
+        // the originals are deleted.
+        if let Some(queues) = &self.queues {
+            queues.restore_lost_copies(route).await?;
+        }
+
+        self.settler.settle(&self.sessions(route), confirmed, self.history, self.server_fences.get(route)).await
     }
 
     async fn promote(&self, route: &str) -> Result<Promotion, StoreError> {
@@ -356,10 +345,6 @@ impl Store for PgStore {
 
     async fn retry_states(&self, route: &str, waiting: &[(i64, EventId)]) -> Result<Vec<RetryState>, StoreError> {
         write_back::retry_states(&self.sessions(route), &self.sql.write_back, waiting).await
-    }
-
-    async fn settle_without_history(&self, route: &str, confirmed: &[Confirmed]) -> Result<Vec<i64>, StoreError> {
-        self.settle_with(route, confirmed, History::Off).await
     }
 }
 

@@ -42,7 +42,7 @@ pub(super) enum Command {
     /// Takes the process-wide lock that lets only one route at a time isolate an event that may crash the relay.
     LockCrashIsolation,
     /// Deletes acknowledged events.
-    Settle { events: Vec<Acked>, history: History },
+    Settle { events: Vec<Acked> },
     /// Stores the failures of events, if the ownership is still valid.
     WriteBack { ownership: Arc<Ownership>, writes: Vec<Write> },
 }
@@ -78,7 +78,7 @@ pub(super) enum Response {
     Published { batch: Vec<InFlight>, purpose: Purpose, result: Published },
     HealthChecked(Result<(), PublishError>),
     CrashIsolationLocked(OwnedMutexGuard<()>),
-    Settled { events: Vec<Acked>, history: History, result: StoreResult<SettleResult> },
+    Settled { events: Vec<Acked>, result: StoreResult<SettleResult> },
     WrittenBack { writes: Vec<Write>, result: StoreResult<Vec<WriteBackStatus>> },
 }
 
@@ -226,25 +226,8 @@ pub(super) struct Acked {
     pub(super) permit: Permit,
     /// Measures the time from the read of the event until its deletion, for a metric.
     pub(super) timer: Option<Arc<BatchTimer>>,
-    /// Whether the latest attempt to delete the event on its own failed because the history table rejected it.
-    pub(super) was_history_rejected: bool,
     /// When a deletion first left the row in place, because it was locked or its deletion was rejected.
     pub(super) stuck_since: Option<Instant>,
-}
-
-impl Acked {
-    /// Makes the history table's next rejection of this event count as a new one. This is called when a statement has
-    /// failed for another reason, such as a lock or an outage, which says nothing about that table.
-    pub(super) fn forget_history_rejection(&mut self) {
-        self.was_history_rejected = false;
-    }
-}
-
-/// Whether deleted events are copied to the history table, if the store has one.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) enum History {
-    Record,
-    Skip,
 }
 
 /// A write-back that has not committed, with its event. The event's aggregate waits for the commit.

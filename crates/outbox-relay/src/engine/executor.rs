@@ -19,7 +19,7 @@ use outbox_core::{
 use tokio::sync::Mutex;
 use tokio::time::{Instant, timeout};
 
-use super::command::{Acked, Command, History, Published, Response, SettleResult, StoreResult, Write};
+use super::command::{Acked, Command, Published, Response, SettleResult, StoreResult, Write};
 use super::shared::SharedRoute;
 use super::task::panic_text;
 use super::window::InFlight;
@@ -105,9 +105,9 @@ impl Executor {
                 Response::CrashIsolationLocked(Arc::clone(&self.crash_isolation_lock).lock_owned().await)
             }
 
-            Command::Settle { events, history } => {
-                let result = self.settle(&events, history).await;
-                Response::Settled { events, history, result }
+            Command::Settle { events } => {
+                let result = self.settle(&events).await;
+                Response::Settled { events, result }
             }
             Command::WriteBack { ownership, writes } => {
                 let result = self.write_back(&ownership, &writes).await;
@@ -129,13 +129,9 @@ impl Executor {
 
     /// Settles acknowledged events. The store leaves the rows that another transaction has locked, and returns their
     /// IDs.
-    async fn settle(&self, events: &[Acked], history: History) -> StoreResult<SettleResult> {
+    async fn settle(&self, events: &[Acked]) -> StoreResult<SettleResult> {
         let rows: Vec<_> = events.iter().map(row_to_delete).collect();
-
-        let locked_ids = match history {
-            History::Record => self.store.settle(&self.config.name, &rows).await?,
-            History::Skip => self.store.settle_without_history(&self.config.name, &rows).await?,
-        };
+        let locked_ids = self.store.settle(&self.config.name, &rows).await?;
         Ok(SettleResult { locked_ids })
     }
 

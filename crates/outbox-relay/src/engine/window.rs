@@ -81,13 +81,9 @@ impl Window {
     }
 
     pub(super) fn is_half_full(&self) -> bool {
-        self.is_half_full_of(self.active_events(), self.bytes)
-    }
-
-    /// Whether this many events or bytes would take half of the window.
-    pub(super) fn is_half_full_of(&self, events: usize, bytes: usize) -> bool {
+        let events = self.active_events();
         let capacity = self.allowed.min(self.max_events.saturating_sub(self.stuck));
-        events > 0 && (2 * events >= capacity || bytes.saturating_mul(2) >= self.max_bytes)
+        events > 0 && (2 * events >= capacity || self.bytes.saturating_mul(2) >= self.max_bytes)
     }
 
     pub(super) fn events_in_bucket(&self, bucket: u16) -> usize {
@@ -162,10 +158,6 @@ pub(super) struct Permit {
 impl Permit {
     pub(super) fn bucket(&self) -> u16 {
         self.bucket
-    }
-
-    pub(super) fn bytes(&self) -> usize {
-        self.bytes
     }
 }
 

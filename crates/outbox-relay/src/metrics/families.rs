@@ -76,8 +76,6 @@ families! {
         "Events dropped by a discard route or by on_unroutable=drop. They also count as published.";
     LATE_EVENTS = "outbox_late_events_total", Counter, ["route", "found_by"],
         "Events that became visible behind the read cursor. A nonzero value for found_by=full_sweep indicates a bug.";
-    HISTORY_LOST = "outbox_history_lost_total", Counter, ["route"],
-        "Delivered events that were deleted without a history row because the insert failed.";
     LEASE_LOSSES = "outbox_lease_losses_total", Counter, ["route"],
         "Times this relay lost its lease without releasing it.";
     SPILLED_EVENTS = "outbox_events_spilled_total", Counter, ["route"],

@@ -48,7 +48,6 @@ pub(super) fn counters(text: &mut Text, routes: &[RouteHealth]) {
     integer_per_route(text, &families::DUPLICATES, routes, |route| &route.counters.duplicates_reported);
     integer_per_route(text, &families::DROPPED, routes, |route| &route.counters.dropped);
     late_events(text, routes);
-    integer_per_route(text, &families::HISTORY_LOST, routes, |route| &route.counters.history_lost);
     integer_per_route(text, &families::LEASE_LOSSES, routes, |route| &route.counters.lease_losses);
     integer_per_route(text, &families::SPILLED_EVENTS, routes, |route| &route.counters.spilled);
     wakeups(text, routes);

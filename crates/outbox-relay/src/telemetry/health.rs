@@ -136,8 +136,6 @@ counters! {
     late_look_back,
     /// Events that regular reads missed and only the periodic full sweep found. A nonzero value indicates a bug.
     late_full_sweep,
-    /// Published events deleted without a history row because the insert failed.
-    history_lost,
     /// Leases lost.
     lease_losses,
     /// Reads of the outbox.

@@ -416,13 +416,10 @@ pub(crate) enum LogKind {
     Panics,
     /// A write or a deletion that the database rejects.
     Rejections,
-    /// A failed history insert.
-    History,
 }
 
 impl LogKind {
-    const ALL: [Self; 7] =
-        [Self::Events, Self::Unblocked, Self::Topics, Self::Sweep, Self::Panics, Self::Rejections, Self::History];
+    const ALL: [Self; 6] = [Self::Events, Self::Unblocked, Self::Topics, Self::Sweep, Self::Panics, Self::Rejections];
 
     /// What the messages of this kind are about.
     fn subject(self) -> &'static str {
@@ -433,7 +430,6 @@ impl LogKind {
             Self::Sweep => "events found only by the full sweep",
             Self::Panics => "publisher panics",
             Self::Rejections => "rejected database writes",
-            Self::History => "failed history inserts",
         }
     }
 }

@@ -28,8 +28,6 @@ pub enum Call {
     Sweep,
     /// `Store::settle`, which deletes acknowledged events.
     Settle,
-    /// `Store::settle_without_history`, which deletes acknowledged events without recording them in the history.
-    SettleWithoutHistory,
     /// `Store::promote`, which moves due scheduled events into the outbox.
     Promote,
     /// `Store::write_back`, which records retries and dead letters.

@@ -346,8 +346,4 @@ impl Store for MemoryStore {
         };
         self.connection.call(Call::RetryStates, work).await
     }
-
-    async fn settle_without_history(&self, _route: &str, confirmed: &[Confirmed]) -> Result<Vec<i64>, StoreError> {
-        self.connection.call(Call::SettleWithoutHistory, |tables, _| tables.settle(confirmed)).await
-    }
 }

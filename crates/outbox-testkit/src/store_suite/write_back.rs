@@ -64,7 +64,7 @@ pub async fn settle_requires_matching_row_id_and_event_id(harness: &dyn StoreHar
     assert_eq!(harness.retries().await.len(), 1, "the stored event must keep its retry row");
 }
 
-/// Settling is idempotent, with or without history, because its response can be lost.
+/// Settling is idempotent, because its response can be lost.
 pub async fn settle_is_idempotent(harness: &dyn StoreHarness) {
     harness.insert(vec![event("a", 1), event("a", 2), event("a", 3)]).await;
     let (store, _, mut lane) = reader(harness).await;
@@ -74,8 +74,7 @@ pub async fn settle_is_idempotent(harness: &dyn StoreHarness) {
     settle(&*store, &events[..2]).await;
     assert_eq!(harness.remaining().await.len(), 1);
     for _ in 0..2 {
-        let confirmed: Vec<_> = events.iter().map(confirmed).collect();
-        store.settle_without_history(ROUTE, &confirmed).await.expect("settling without history failed");
+        settle(&*store, &events).await;
         assert_eq!(harness.remaining().await, []);
     }
 }
@@ -103,7 +102,7 @@ pub async fn settle_skips_and_reports_locked_rows(harness: &dyn StoreHarness) {
 
     let again = [settled[1], settled[4]].map(|event| Confirmed { locked: true, ..event });
     first.rollback().await;
-    assert_eq!(store.settle_without_history(ROUTE, &again).await.expect("settle failed"), [settled[4].id]);
+    assert_eq!(store.settle(ROUTE, &again).await.expect("settle failed"), [settled[4].id]);
     assert_eq!(harness.retries().await, []);
     second.rollback().await;
     assert_eq!(store.settle(ROUTE, &again).await.expect("settle failed"), [0; 0]);

@@ -29,7 +29,7 @@ use self::write_backs::{
 };
 pub(super) use self::writer::WriteEffects;
 use self::writer::Writer;
-use super::command::{Acked, Command, History, SettleResult, Stop, StoreAction, StoreResult, Write, WriteKind};
+use super::command::{Acked, Command, SettleResult, Stop, StoreAction, StoreResult, Write, WriteKind};
 use super::context::Context;
 use super::window::InFlight;
 use crate::telemetry::StoreCall;
@@ -123,13 +123,11 @@ impl Completion {
         &mut self,
         cx: &mut Context<'_>,
         events: Vec<Acked>,
-        history: History,
         result: StoreResult<SettleResult>,
     ) -> ControlFlow<Stop> {
         match result {
-            Ok(SettleResult { locked_ids }) => self.settler.on_committed(cx, events, history, locked_ids),
-            Err(error) if is_history_rejection(&error, history) => self.settler.on_history_rejected(cx, events, &error),
-            Err(error) if is_rejection(&error) => self.settler.on_delete_rejected(cx, events, history, &error),
+            Ok(SettleResult { locked_ids }) => self.settler.on_committed(cx, events, locked_ids),
+            Err(error) if is_rejection(&error) => self.settler.on_delete_rejected(cx, events, &error),
             Err(error) if error.kind() == StoreErrorKind::Restarted => {
                 self.settler.on_database_restarted(cx, events);
                 return Break(cx.stop_for_restart(&error));
@@ -197,9 +195,4 @@ impl Completion {
 /// Whether the database is available, but has rejected the statement because of its rows.
 fn is_rejection(error: &StoreError) -> bool {
     error.kind() == StoreErrorKind::Failed
-}
-
-/// Whether a settle failed because its events could not be copied to the history table.
-fn is_history_rejection(error: &StoreError, history: History) -> bool {
-    error.kind() == StoreErrorKind::HistoryRefused && history == History::Record
 }

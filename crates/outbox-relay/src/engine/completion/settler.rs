@@ -9,9 +9,8 @@ use outbox_core::{Buckets, Confirmed, Envelope, StoreError};
 use tokio::time::Instant;
 
 use super::settle_queue::SettleQueue;
-use crate::engine::command::{Acked, Command, History};
+use crate::engine::command::{Acked, Command};
 use crate::engine::context::Context;
-use crate::engine::queue::Load;
 use crate::engine::window::InFlight;
 use crate::telemetry::{BatchTimer, LiveCounters, LogKind};
 
@@ -34,13 +33,11 @@ pub(super) struct Settler {
     linger: Duration,
     /// When that delay ends, if it is running.
     linger_until: Option<Instant>,
-    /// Why the history table last rejected a statement.
-    history_error: String,
 }
 
 impl Settler {
     pub(super) fn new() -> Self {
-        Self { pending: SettleQueue::new(), linger: LINGER, linger_until: None, history_error: String::new() }
+        Self { pending: SettleQueue::new(), linger: LINGER, linger_until: None }
     }
 
     /// Adapts the delay before a settle to the number of pipelines that settle events of this outbox, in all relays.
@@ -67,7 +64,7 @@ impl Settler {
         self.linger_until
     }
 
-    /// When a stuck row or a rejected history row is next retried.
+    /// When a stuck row is next retried.
     pub(super) fn next_due(&self) -> Option<Instant> {
         self.pending.next_due()
     }
@@ -98,13 +95,7 @@ impl Settler {
         // `retried` has the store delete the event's row in the retries table too. No DELETE has found it `locked` yet.
         let confirmed = Confirmed { id, event_id, retried: event.has_retry_row, locked: false };
         self.linger_until.get_or_insert(cx.now + self.linger);
-        self.pending.push(Acked {
-            confirmed,
-            permit,
-            timer: event.timer,
-            was_history_rejected: false,
-            stuck_since: None,
-        });
+        self.pending.push(Acked { confirmed, permit, timer: event.timer, stuck_since: None });
     }
 
     /// Returns the next settle, if one is due. `is_urgent` skips all delays, because the pipeline waits for the result.
@@ -114,10 +105,10 @@ impl Settler {
             return None;
         }
 
-        let (events, history) = self.pending.begin(cx.now, |held_up| must_give_up_history(cx, held_up, is_urgent))?;
+        let events = self.pending.begin(cx.now)?;
 
         self.linger_until = None;
-        Some(Command::Settle { events, history })
+        Some(Command::Settle { events })
     }
 
     /// Lets the next poll settle the acknowledged events without their usual delay.
@@ -126,29 +117,20 @@ impl Settler {
     }
 
     /// Frees the events that a statement has deleted, and keeps the locked ones for a retry.
-    pub(super) fn on_committed(
-        &mut self,
-        cx: &mut Context<'_>,
-        events: Vec<Acked>,
-        history: History,
-        mut locked_ids: Vec<i64>,
-    ) {
+    pub(super) fn on_committed(&mut self, cx: &mut Context<'_>, events: Vec<Acked>, mut locked_ids: Vec<i64>) {
         locked_ids.sort_unstable();
         let mut deleted = events;
         for locked in deleted.extract_if(.., |acked| locked_ids.binary_search(&acked.confirmed.id).is_ok()) {
             self.mark_stuck(cx, locked);
         }
 
-        self.pending.on_deleted(&deleted, history);
+        self.pending.on_deleted();
         tracing::debug!(
             target: LOG_TARGET,
             route = cx.config.name,
             events = deleted.len(),
             "deleted acknowledged events"
         );
-        if history == History::Skip {
-            self.report_history_loss(cx, &deleted);
-        }
 
         for acked in deleted {
             BatchTimer::record_settle(acked.timer.as_ref(), cx.now);
@@ -156,20 +138,9 @@ impl Settler {
         }
     }
 
-    pub(super) fn on_history_rejected(&mut self, cx: &Context<'_>, events: Vec<Acked>, error: &StoreError) {
-        self.pending.on_history_rejected(events, cx.now);
-        self.history_error = error.to_string();
-    }
-
     /// Retries a rejected DELETE in smaller statements. Once the offending row is known, it is stuck.
-    pub(super) fn on_delete_rejected(
-        &mut self,
-        cx: &mut Context<'_>,
-        events: Vec<Acked>,
-        history: History,
-        error: &StoreError,
-    ) {
-        let Some(offending) = self.pending.on_delete_rejected(events, history) else { return };
+    pub(super) fn on_delete_rejected(&mut self, cx: &mut Context<'_>, events: Vec<Acked>, error: &StoreError) {
+        let Some(offending) = self.pending.on_delete_rejected(events) else { return };
 
         if cx.reporter.take_log_permit(LogKind::Rejections, cx.now) {
             let Confirmed { id, event_id, .. } = offending.confirmed;
@@ -211,27 +182,6 @@ impl Settler {
         cx.window.mark_stuck(&mut acked.permit);
         self.pending.mark_stuck([acked], cx.now);
     }
-
-    fn report_history_loss(&self, cx: &mut Context<'_>, events: &[Acked]) {
-        LiveCounters::increment(&cx.reporter.counters.history_lost, events.len());
-
-        if cx.reporter.take_log_permit(LogKind::History, cx.now) {
-            tracing::error!(
-                target: LOG_TARGET,
-                route = cx.config.name,
-                events = events.len(),
-                event_id = events.first().map(|acked| acked.confirmed.event_id.to_string()),
-                error = self.history_error,
-                "events were delivered but could not be recorded in the history"
-            );
-        }
-    }
-}
-
-/// Whether the events that a failing history table has `held_up` must be deleted without a history row, so that they do
-/// not stall the route.
-fn must_give_up_history(cx: &Context<'_>, held_up: Load, is_urgent: bool) -> bool {
-    is_urgent || cx.window.is_half_full_of(held_up.events, held_up.bytes)
 }
 
 /// Frees an event's permit, and drops the record of its ID, which has kept the row from being read again.

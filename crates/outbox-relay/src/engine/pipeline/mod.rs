@@ -342,7 +342,7 @@ impl<'a> Pipeline<'a> {
             Response::HealthChecked(result) => self.dispatch.on_health_checked(cx, result),
             Response::CrashIsolationLocked(lock) => self.dispatch.on_crash_isolation_locked(cx, grant, lock),
 
-            Response::Settled { events, history, result } => self.completion.on_settled(cx, events, history, result)?,
+            Response::Settled { events, result } => self.completion.on_settled(cx, events, result)?,
             Response::WrittenBack { writes, result } => {
                 if let Some(effects) = self.completion.on_written_back(cx, writes, result) {
                     self.apply_write_effects(grant, effects)?;

@@ -27,7 +27,7 @@ use outbox_fixtures::tier::workload;
 use outbox_testkit::memory::{Call, Fault, Hold, MemoryPublisher, MemoryStore, MemoryTransaction, RetryRow, Scripted};
 
 use super::*;
-use crate::engine::command::{History, Published};
+use crate::engine::command::Published;
 use crate::engine::dispatch::Destination;
 use crate::engine::event::KIND_CRASH;
 use crate::engine::executor::Executor;
@@ -265,13 +265,12 @@ impl World {
             Command::Read { .. } => Call::Read,
             Command::Sweep { .. } => Call::Sweep,
             Command::ReadRetryStates { .. } => Call::RetryStates,
-            Command::Settle { history: History::Record, .. } => Call::Settle,
-            Command::Settle { history: History::Skip, .. } => Call::SettleWithoutHistory,
+            Command::Settle { .. } => Call::Settle,
             Command::WriteBack { .. } => Call::WriteBack,
             Command::Publish { .. } | Command::CheckHealth | Command::LockCrashIsolation => return,
         };
-        let refusals = [StoreErrorKind::Unavailable, StoreErrorKind::Failed, StoreErrorKind::HistoryRefused];
-        let refusal = refusals.get(self.below(5)).copied();
+        let refusals = [StoreErrorKind::Unavailable, StoreErrorKind::Failed];
+        let refusal = refusals.get(self.below(4)).copied();
         store.script(call, refusal.map_or(Fault::FailAfterWork(StoreErrorKind::Unavailable), Fault::Refuse));
     }
 }

@@ -104,7 +104,7 @@ codes! {
     RelayLate = "relay_late", Warning, "A relay is late",
         "It has missed a lease renewal. If it has crashed, another relay takes over when the lease expires.";
     RowsLocked = "rows_locked", Warning, "Sent rows are locked",
-        "End the transaction that locks them, or look for a rejected deletion in the relay's log.";
+        "End the transaction that locks them, or remove the trigger or constraint that the relay's log names.";
     CrashIsolation = "crash_isolation", Warning, "Events are being tested after crashes",
         "This ends by itself, and an event that crashes the process fails permanently. If the process was killed, \
          check its memory limit and its time to shut down.";

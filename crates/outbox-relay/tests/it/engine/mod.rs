@@ -16,7 +16,6 @@ mod fixture;
 mod flapping;
 mod handlers;
 mod healing;
-mod history;
 mod idle;
 mod liveness;
 mod load_shedding;

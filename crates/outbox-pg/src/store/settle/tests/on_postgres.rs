@@ -6,7 +6,7 @@ use sqlx::Connection as _;
 use sqlx::postgres::PgConnection;
 use tokio::runtime::Runtime;
 
-use outbox_core::{Condition, Ownership, Selection};
+use outbox_core::{Condition, Ownership, Selection, StoreErrorKind};
 
 use super::*;
 use crate::db::config::PgConfig;
@@ -170,7 +170,6 @@ async fn stalled_route_does_not_use_connections_reserved_for_another_route() {
     other.open().await.unwrap().keep();
 }
 
-/// A lock on `history` prevents the copy, but the event can still be settled without it.
 #[tokio::test]
 async fn lock_on_the_history_table_makes_settling_fail_only_if_history_is_enabled() {
     let (database, mut conn) = migrated("locked_history").await;
@@ -179,20 +178,18 @@ async fn lock_on_the_history_table_makes_settling_fail_only_if_history_is_enable
         Settler { deadline: Duration::from_secs(1), ..Settler::new(&SchemaName::default(), LockWait::Unlimited) };
     let event = [Confirmed { id: 1, event_id: EventId::from_uuid(Uuid::now_v7()), retried: false, locked: false }];
     conn.execute("BEGIN; LOCK TABLE outbox.history IN ACCESS EXCLUSIVE MODE").await.unwrap();
-    for expected in [StoreErrorKind::Unavailable, StoreErrorKind::HistoryRefused] {
-        let error = settler.settle(&sessions, &event, History::Kept, None).await.unwrap_err();
-        assert_eq!(error.kind(), expected, "{error}");
-        // Only the first call is expected to time out.
-        settler.deadline = DEADLINE;
-    }
+    let error = settler.settle(&sessions, &event, History::Kept, None).await.unwrap_err();
+    assert_eq!(error.kind(), StoreErrorKind::Unavailable, "{error}");
+
+    // Only the first call is expected to time out.
+    settler.deadline = DEADLINE;
     settler.settle(&sessions, &event, History::Off, None).await.unwrap();
     conn.execute("ROLLBACK").await.unwrap();
     settler.settle(&sessions, &event, History::Kept, None).await.unwrap();
 }
 
-/// One statement deletes and copies, so its error does not say which of the two was rejected.
 #[tokio::test]
-async fn rejection_is_blamed_on_the_history_only_if_the_deletion_alone_works() {
+async fn event_stays_if_its_deletion_or_its_copy_is_refused() {
     let (database, mut conn) = migrated("blamed_history").await;
     let grants = "GRANT USAGE ON SCHEMA outbox TO pg_monitor; GRANT ALL ON ALL TABLES IN SCHEMA outbox TO pg_monitor";
     let sessions = Sessions::of_route(&pool_as_monitor(&database));
@@ -207,19 +204,16 @@ async fn rejection_is_blamed_on_the_history_only_if_the_deletion_alone_works() {
                             CREATE CONSTRAINT TRIGGER refuse AFTER DELETE ON outbox.events INITIALLY DEFERRED
                             FOR EACH ROW EXECUTE FUNCTION refuse()";
     for (fault, expected) in [
-        ("REVOKE INSERT ON outbox.history FROM pg_monitor", StoreErrorKind::HistoryRefused),
+        ("REVOKE INSERT ON outbox.history FROM pg_monitor", StoreErrorKind::Unprepared),
         ("REVOKE DELETE ON outbox.events FROM pg_monitor", StoreErrorKind::Unprepared),
         (deferred_trigger, StoreErrorKind::Failed),
     ] {
         conn.execute(grants).await.unwrap();
         conn.execute(fault).await.unwrap();
 
-        // A call after a failure deletes in another way.
         let settler = Settler { deadline: guard(), ..Settler::new(&SchemaName::default(), LockWait::Unlimited) };
-        for _ in 0..2 {
-            let error = settler.settle(&sessions, &event, History::Kept, None).await.unwrap_err();
-            assert_eq!(error.kind(), expected, "{fault}: {error}");
-        }
+        let error = settler.settle(&sessions, &event, History::Kept, None).await.unwrap_err();
+        assert_eq!(error.kind(), expected, "{fault}: {error}");
         assert_eq!(count(&mut conn, "SELECT count(*) FROM outbox.events").await, 1, "{fault}");
     }
 }
