@@ -72,7 +72,8 @@ const FILTER_TARGETS: [FilterTarget; 6] = [
 
 /// Selects the events that match all conditions. The default matches every event.
 ///
-/// The audit record of a change holds its selector as JSON, with only the conditions that are set.
+/// The audit record of a change holds its selector as JSON, with only the conditions that are set. It hides the
+/// text of an error, which can quote a payload, because an erasure does not reach that record.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize)]
 #[non_exhaustive]
 pub struct Selector {
@@ -92,11 +93,11 @@ pub struct Selector {
     #[serde(skip_serializing_if = "Option::is_none")]
     pub kind: Option<String>,
     /// Matches events that failed with exactly this error text.
-    #[serde(skip_serializing_if = "Option::is_none")]
+    #[serde(skip_serializing_if = "Option::is_none", serialize_with = "as_hidden")]
     pub error: Option<String>,
     /// Matches events whose error has this pattern, in which `*` stands for a word that contains a digit. See
     /// [`dead_letters::patterns`](crate::dead_letters::patterns).
-    #[serde(skip_serializing_if = "Option::is_none")]
+    #[serde(skip_serializing_if = "Option::is_none", serialize_with = "as_hidden")]
     pub error_pattern: Option<String>,
     /// Matches event ids that end with this lower-case text.
     #[serde(skip_serializing_if = "Option::is_none")]
@@ -296,4 +297,8 @@ fn null_if_empty<T>(values: Vec<T>) -> Option<Vec<T>> {
 #[allow(clippy::ref_option, reason = "serde's `serialize_with` requires this signature")]
 fn as_text<S: Serializer>(time: &Option<SystemTime>, serializer: S) -> Result<S::Ok, S::Error> {
     time.map(rfc3339_micros).serialize(serializer)
+}
+
+fn as_hidden<T, S: Serializer>(_: &T, serializer: S) -> Result<S::Ok, S::Error> {
+    serializer.serialize_str("(hidden)")
 }

@@ -222,4 +222,13 @@ fn dead_letters_are_grouped_and_redriven_by_error_pattern() {
         let redriven = outbox.json(&["dead-letters", "redrive", "--error-pattern", group["error"].as_str().unwrap()]);
         assert_eq!(redriven["affected"], group["events"]);
     }
+
+    // An error can quote a payload, and no erasure reaches the audit log.
+    outbox.sql(
+        "INSERT INTO outbox.dead_letters
+         SELECT 99, gen_random_uuid(), 'order', '1', 'created', '{}', NULL, NULL, NULL, now(), 1, 'failed', 'ada@example'",
+    );
+    assert_eq!(outbox.json(&["dead-letters", "redrive", "--error", "ada@example"])["affected"], 1);
+    let audited = "SELECT DISTINCT coalesce(filter->>'error', filter->>'error_pattern') FROM outbox.audit";
+    assert_eq!(outbox.sql(audited).trim(), "(hidden)");
 }
