@@ -4,7 +4,7 @@
 //! their location.
 
 use std::sync::Arc;
-use std::time::Duration;
+use std::time::{Duration, SystemTime};
 
 use outbox_core::EventId;
 use sqlx::postgres::PgRow;
@@ -51,7 +51,7 @@ pub async fn find(
     most: u32,
     limit: Duration,
 ) -> Result<Vec<Published>, QueryError> {
-    let mut tx = operator::begin_looking(conn, limit).await?;
+    let mut tx = operator::begin_read_only(conn, limit).await?;
 
     // Wait for any transaction that is moving rows into a new partition. The scan would otherwise miss those rows.
     tx.execute(sqlx::raw_sql(AssertSqlSafe(schema.sql(include_str!("sql/history_wait.sql"))))).await?;
@@ -99,6 +99,34 @@ pub async fn repair(
     let sql = schema.sql(include_str!("sql/history_repair.sql"));
     let resend = Resend { action: "replay --repair", sql, new_ids: None };
     Ok(resend.apply(conn, schema, selector, operator, found).await?)
+}
+
+/// An earlier [`repair`].
+#[doc(hidden)]
+#[derive(Debug, Clone, Copy)]
+pub struct PastRepair {
+    /// When it last moved events.
+    pub at: SystemTime,
+    /// Whether the consumer has handled any event since.
+    pub has_consumer_run: bool,
+}
+
+/// Returns the latest repair in the audit log. `limit` is the timeout.
+///
+/// # Errors
+/// Returns the database error.
+#[doc(hidden)]
+pub async fn last_repair(
+    conn: &mut PgConnection,
+    schema: &SchemaName,
+    limit: Duration,
+) -> Result<Option<PastRepair>, QueryError> {
+    let mut tx = operator::begin_read_only(conn, limit).await?;
+    let sql = AssertSqlSafe(schema.sql(include_str!("sql/history_last_repair.sql")));
+    let row: Option<(i64, bool)> = statement::query_as(sql).fetch_optional(&mut *tx).await?;
+    tx.commit().await?;
+
+    Ok(row.map(|(micros, has_consumer_run)| PastRepair { at: operator::system_time(micros), has_consumer_run }))
 }
 
 /// Like [`replay`], but copies the events into a destination's queue, ahead of its live events. The history keeps them,

@@ -136,10 +136,15 @@ impl Bookkeeper {
         }
     }
 
-    /// Runs the manual's repair from the first event on, so that it also selects every event that the backup has.
-    pub(super) fn repair(&self, backup: &Database) -> (i32, String) {
-        let since = self.db.psql("SELECT to_json(min(published_at)) #>> '{}' FROM consumer_ledger.history");
-        let command = format!("replay --outbox ledger --repair --since {since}");
+    /// Returns when the first event in the history was handled. A repair from then on also selects every event that a
+    /// backup has.
+    pub(super) fn history_start(&self) -> String {
+        self.db.psql("SELECT to_json(min(published_at)) #>> '{}' FROM consumer_ledger.history").trim().to_owned()
+    }
+
+    /// Runs the manual's repair.
+    pub(super) fn repair(&self, backup: &Database, flags: &str) -> (i32, String) {
+        let command = format!("replay --outbox ledger --repair {flags}");
 
         let Handler::Rust = self.handler else {
             return call(&self.http_config("http://127.0.0.1:1/events#signing=none"), &command);

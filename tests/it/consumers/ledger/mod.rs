@@ -110,17 +110,32 @@ async fn handlers_tables_are_restored_while_a_posting_waits(system: &mut System)
     system.bank.post("restored", &[1]).await;
     system.wait_for(&system.bookkeeper.db, "SELECT count(*) FROM consumer_ledger.retries", 1).await;
 
-    expect(system.bookkeeper.repair(&backup), 1, &["the consumer is running"]);
+    // The history of the earlier scenarios has expired, so the repair selects all that is left.
+    system.bookkeeper.db.psql(
+        "DELETE FROM consumer_ledger.history
+          WHERE id NOT IN (SELECT id FROM consumer_ledger.history ORDER BY id DESC LIMIT 2)",
+    );
+    let since = format!("--since {}", system.bookkeeper.history_start());
+
+    expect(system.bookkeeper.repair(&backup, &since), 1, &["the consumer is running"]);
     system.bookkeeper.stop_replica().await;
     system.bookkeeper.faults.is_down.store(false, SeqCst);
-    system.bookkeeper.restore_tables(&backup);
-    assert_eq!(system.bookkeeper.balance_and_sum("restored"), "100|100");
 
-    expect(system.bookkeeper.repair(&backup), 0, &["will be sent again"]);
+    for flags in [since.clone(), format!("{since} --restored-again")] {
+        system.bookkeeper.restore_tables(&backup);
+        assert_eq!(system.bookkeeper.balance_and_sum("restored"), "100|100");
+
+        expect(system.bookkeeper.repair(&backup, &flags), 0, &["will be sent again"]);
+        expect(system.bookkeeper.repair(&backup, &since), 0, &["nothing to do; start the consumer"]);
+        system.bookkeeper.start_replica().await;
+        system.bookkeeper.until_idle().await;
+        system.assert_exact().await;
+        assert_eq!(system.bookkeeper.balance_and_sum("restored"), "131|131");
+
+        system.bookkeeper.stop_replica().await;
+        expect(system.bookkeeper.repair(&backup, &since), 1, &["was repaired at", "--restored-again"]);
+    }
     system.bookkeeper.start_replica().await;
-    system.bookkeeper.until_idle().await;
-    system.assert_exact().await;
-    assert_eq!(system.bookkeeper.balance_and_sum("restored"), "131|131");
 }
 
 /// The producer and the consumer, with a broker between them.

@@ -12,14 +12,15 @@ use std::sync::Arc;
 
 use clap::Args;
 use outbox_core::{EventId, rfc3339_micros};
-use outbox_pg::history;
+use outbox_pg::history::{self, PastRepair};
 use outbox_pg::inbox::verify::history_start;
 use outbox_pg::operator::Selector;
+use serde_json::json;
 
 use crate::admin::failure::CommandError;
 use crate::admin::{Action, AdminService, Limits, Repair, scan};
 use crate::cli::bulk::change::{BulkChange, ResumeHint, run_to_end};
-use crate::cli::print::output::Output;
+use crate::cli::print::output::{Output, print};
 use crate::cli::settings::{Outbox, Settings};
 
 #[derive(Debug, Args)]
@@ -35,6 +36,9 @@ pub(super) struct RepairArgs {
     /// With --repair, confirm that the restored tables have the effects of no event from --since on
     #[arg(long, requires = "repair", conflicts_with = "backup")]
     exact_since: bool,
+    /// With --repair, confirm that the tables were restored again after the consumer's last repair
+    #[arg(long, requires = "repair")]
+    restored_again: bool,
 }
 
 pub(super) async fn run(
@@ -49,6 +53,10 @@ pub(super) async fn run(
     bulk.change.validate(Action::Replay)?;
 
     let selector = admin.resolve_filter(bulk.change.filter.clone()).await?;
+    let earlier = last_repair(&mut admin, outbox).await?;
+    if !args.restored_again {
+        check_not_repeated(earlier)?;
+    }
     check_history(&mut admin, outbox, &selector).await?;
     if !bulk.change.dry_run {
         check_stopped(&mut admin).await?;
@@ -57,7 +65,7 @@ pub(super) async fn run(
     let handled = match args.backup {
         Some(file) => {
             let backup = settings.load_other(file).map_err(CommandError::Config)?;
-            let read = Box::pin(handled_in_backup(&backup, outbox, &selector));
+            let read = Box::pin(handled_in_backup(&backup, outbox, selector));
             read.await.map_err(|error| error.context("--backup"))?
         }
         None => HashSet::new(),
@@ -67,11 +75,16 @@ pub(super) async fn run(
     let outcome = run_to_end(admin, Action::Replay, bulk, ResumeHint::Omit)
         .await
         .map_err(|error| error.context("keep the consumer stopped, and repeat this command"))?;
-    if outcome.affected == 0 {
-        let text = "nothing was changed: the history has no selected event that the backup lacks";
-        return Err(CommandError::Failed(text.to_owned()));
+    if outcome.affected > 0 {
+        return outcome.print(output);
     }
-    outcome.print(output)
+
+    if let Some(PastRepair { at, has_consumer_run: false }) = earlier {
+        let text = format!("the repair of {} has left nothing to do; start the consumer", rfc3339_micros(at));
+        return print(output, &text, &json!({ "affected": 0 }));
+    }
+    let text = "nothing was changed: the history has no selected event that the backup lacks";
+    Err(CommandError::Failed(text.to_owned()))
 }
 
 fn check_arguments(outbox: &Outbox, args: &RepairArgs) -> Result<(), CommandError> {
@@ -86,6 +99,23 @@ fn check_arguments(outbox: &Outbox, args: &RepairArgs) -> Result<(), CommandErro
         return Err(CommandError::Usage(text.to_owned()));
     }
     Ok(())
+}
+
+async fn last_repair(admin: &mut AdminService, outbox: &Outbox) -> Result<Option<PastRepair>, CommandError> {
+    let schema = outbox.schema();
+    let conn = admin.connect().await?;
+    Ok(scan(schema, history::last_repair(conn, schema, Limits::CLI.scan_timeout)).await?)
+}
+
+/// Repaired events return to the history, so without another restore a second repair would repeat their effects.
+fn check_not_repeated(earlier: Option<PastRepair>) -> Result<(), CommandError> {
+    let Some(PastRepair { at, has_consumer_run: true }) = earlier else { return Ok(()) };
+
+    Err(CommandError::Failed(format!(
+        "nothing was changed: the consumer was repaired at {}, and has run since; only if its tables were restored \
+         after that, add --restored-again",
+        rfc3339_micros(at)
+    )))
 }
 
 /// Fails unless the consumer's history reaches back to `--since`.
@@ -121,8 +151,11 @@ async fn check_stopped(admin: &mut AdminService) -> Result<(), CommandError> {
 async fn handled_in_backup(
     backup: &Settings,
     consumer: &Outbox,
-    selector: &Selector,
+    mut selector: Selector,
 ) -> Result<HashSet<EventId>, CommandError> {
+    // An earlier repair or replay has given its events later times than they have in the backup.
+    selector.since = None;
+
     let Limits { scan_rows, scan_timeout, .. } = Limits::CLI;
     let schema = consumer.schema();
     let mut conn = backup.default_outbox().pg()?.connect().await.map_err(|error| CommandError::failed(&error))?;
@@ -130,7 +163,7 @@ async fn handled_in_backup(
     let mut handled = HashSet::new();
     let mut after_id = i64::MIN;
     loop {
-        let page = scan(schema, history::find(&mut conn, schema, selector, after_id, scan_rows, scan_timeout)).await?;
+        let page = scan(schema, history::find(&mut conn, schema, &selector, after_id, scan_rows, scan_timeout)).await?;
         let Some(last) = page.last() else { return Ok(handled) };
 
         after_id = last.id;
