@@ -38,9 +38,16 @@ async fn second_database_gets_the_same_roles_only_by_choice_and_can_leave_them()
     let databases = [Database::empty("roles_first"), Database::empty("roles_second")];
     let mut first = databases[0].connect().await;
     let mut second = databases[1].connect().await;
-    for conn in [&mut first, &mut second] {
+    let owners = [format!("first_{name}"), format!("second_{name}")];
+    for (conn, owner) in [&mut first, &mut second].into_iter().zip(&owners) {
+        let prepare = format!(
+            "CREATE ROLE {owner};
+             DO $$ BEGIN EXECUTE format('GRANT CREATE ON DATABASE %I TO {owner}', current_database()); END $$;
+             SET ROLE {owner}"
+        );
+        run(conn, &prepare).await.unwrap();
         migrate::up(conn, &schema).await.unwrap();
-        run(conn, "SET outbox.share_roles TO ''").await.unwrap();
+        run(conn, "RESET ROLE; SET outbox.share_roles TO ''").await.unwrap();
     }
     let script = migrate::roles_sql(&schema);
     let with_access = format!(
@@ -68,9 +75,10 @@ async fn second_database_gets_the_same_roles_only_by_choice_and_can_leave_them()
     run(&mut second, &leave).await.unwrap();
     assert_eq!(number(&mut second, &with_access).await, 0);
 
-    let prefixed_relay =
-        format!("SELECT has_table_privilege('shop_{name}_relay', '{name}.events', 'DELETE')::int::int8");
-    assert_eq!([number(&mut first, &prefixed_relay).await, number(&mut second, &prefixed_relay).await], [0, 1]);
+    for (role, expected) in [(&format!("shop_{name}_relay"), [0, 1]), (&owners[0], [1, 0]), (&owners[1], [0, 1])] {
+        let may_delete = format!("SELECT has_table_privilege('{role}', '{name}.events', 'DELETE')::int::int8");
+        assert_eq!([number(&mut first, &may_delete).await, number(&mut second, &may_delete).await], expected, "{role}");
+    }
     run(&mut first, &script).await.unwrap();
     assert_eq!(number(&mut first, &with_access).await, 5);
 }

@@ -98,9 +98,48 @@ GRANT SELECT
   TO {reader}, {operator};
 GRANT SELECT ON SEQUENCE {schema}.events_id_seq TO {reader}, {operator};
 
+-- If this outbox leaves a set of roles, its former owner leaves their migrator role too, which can own the tables of
+-- another database. That owner is a member with objects or privileges here, and none where else that role is used.
+SET search_path TO {schema};
+DO $leave$
+DECLARE
+  migrator text := pg_catalog.current_setting('outbox.roles') || '_migrator';
+  former regrole;
+  leaver regrole;
+BEGIN
+  SELECT o.oid INTO former
+    FROM pg_catalog.pg_class AS c
+    JOIN pg_catalog.pg_roles AS o ON o.oid = c.relowner
+    JOIN pg_catalog.pg_roles AS relay ON relay.rolname = pg_catalog.left(o.rolname, -9) || '_relay'
+   WHERE c.oid = 'events'::regclass AND o.rolname LIKE '%!_migrator' ESCAPE '!' AND o.rolname <> migrator
+     AND pg_catalog.has_table_privilege(relay.oid, c.oid, 'DELETE');
+
+  FOR leaver IN
+    WITH used AS (
+      SELECT s.refobjid AS role_id, d.datname
+        FROM pg_catalog.pg_shdepend AS s
+        JOIN pg_catalog.pg_database AS d
+          ON d.oid = CASE s.classid WHEN 'pg_catalog.pg_database'::regclass THEN s.objid ELSE s.dbid END
+       WHERE s.refclassid = 'pg_catalog.pg_authid'::regclass
+    )
+    SELECT r.oid FROM pg_catalog.pg_roles AS r
+     WHERE r.oid IN (SELECT member FROM pg_catalog.pg_auth_members WHERE roleid = former)
+       -- Administrators and the roles of other outboxes keep their memberships.
+       AND NOT (r.rolsuper OR r.rolcreaterole) AND (r.rolcanlogin OR r.rolname NOT LIKE '%!_migrator' ESCAPE '!')
+       AND ARRAY[pg_catalog.current_database()] = ARRAY(SELECT datname FROM used WHERE role_id = r.oid
+                                                        INTERSECT SELECT datname FROM used WHERE role_id = former)
+  LOOP
+    EXECUTE pg_catalog.format('GRANT %I TO %s', migrator, leaver);
+    EXECUTE pg_catalog.format('REVOKE %s FROM %s', former, leaver);
+    IF pg_catalog.pg_has_role(leaver, former, 'MEMBER') THEN
+      RAISE 'role % is still a member of %, so it could reach the events of another database; revoke that first', leaver, former;
+    END IF;
+  END LOOP;
+END
+$leave$;
+
 -- Migrations require ownership, so the migrator role becomes the owner. A previous non-superuser owner becomes a member
 -- and keeps its privileges. Migration logins should assume the role: ALTER ROLE my_login SET role = {migrator};
-SET search_path TO {schema};
 DO $owner$
 DECLARE
   migrator text := pg_catalog.current_setting('outbox.roles') || '_migrator';
