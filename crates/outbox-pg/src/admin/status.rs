@@ -356,11 +356,11 @@ fn error_reading<E: Into<QueryError>>(schema: &SchemaName, table: &'static str) 
 /// Completes the message "this role may not read `table`: …" with two remedies. The role can be made a member of the
 /// outbox's reader role, or be given the privileges directly.
 fn grant_advice(schema: &SchemaName, table: &str) -> String {
-    let reader = Role::Reader.of(schema);
+    let reader = Role::Reader.hint(schema);
     let quoted = schema.quoted();
 
     // tidy: exempt from the lint against SQL in Rust files, because this text is only advice for the operator
-    format!("GRANT {reader} TO it, or USAGE ON SCHEMA {quoted} and SELECT ON {quoted}.{table}")
+    format!("grant it {reader}, or USAGE ON SCHEMA {quoted} and SELECT ON {quoted}.{table}")
 }
 
 /// Converts the result of a statement that counts up to [`COUNT_LIMIT`] + 1 rows. The extra row shows that the count is

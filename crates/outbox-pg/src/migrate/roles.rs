@@ -34,6 +34,13 @@ impl Role {
         RoleNames::default().of(self, schema)
     }
 
+    /// Describes the role in a message. Its name may have a prefix, and then the plain name is another database's role.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn hint(self, schema: &SchemaName) -> String {
+        format!("the {} role that `\\dn+ {}` lists in psql", self.suffix(), schema.quoted())
+    }
+
     const fn suffix(self) -> &'static str {
         match self {
             Self::Producer => "producer",

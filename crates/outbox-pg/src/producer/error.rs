@@ -49,9 +49,9 @@ pub enum EnqueueError {
         source: sqlx::Error,
     },
     /// The database user lacks the required privileges.
-    #[error("permission denied for the outbox; run GRANT {role} TO <user>")]
+    #[error("permission denied for the outbox; grant this user {role}")]
     Denied {
-        /// The role to grant, as an SQL identifier.
+        /// A description of the role to grant.
         role: String,
         /// The driver's error.
         #[source]
@@ -81,7 +81,7 @@ impl EnqueueError {
         match database.code().as_deref() {
             // undefined_table, invalid_schema_name, undefined_column
             Some("42P01" | "3F000" | "42703") => Self::Missing { schema: schema.to_string(), source },
-            Some("42501") => Self::Denied { role: Role::Producer.of(schema), source },
+            Some("42501") => Self::Denied { role: Role::Producer.hint(schema), source },
             // The SQLSTATE classes for data exceptions, constraint violations and exceeded limits.
             Some(code) if ["22", "23", "54"].iter().any(|class| code.starts_with(class)) => {
                 Self::Refused { message: database.message().to_owned(), source }

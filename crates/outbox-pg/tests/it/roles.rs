@@ -207,7 +207,7 @@ async fn reader_role_can_read_all_tables_but_not_write() {
     }
     let error = committed!(&mut conn, |tx| Outbox::default().enqueue(tx, &event("one"))).await.unwrap_err();
     assert!(matches!(error, EnqueueError::Denied { .. }), "{error:?}");
-    assert!(error.to_string().contains("GRANT outbox_producer"), "{error}");
+    assert!(error.to_string().contains(r#"the producer role that `\dn+ "outbox"` lists"#), "{error}");
 }
 
 /// Simulates two applications that share a database but do not trust each other.

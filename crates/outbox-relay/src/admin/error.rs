@@ -141,6 +141,8 @@ pub(super) fn ensure(condition: bool, field: &'static str, message: &str) -> Res
 }
 
 fn grant_advice(role: Role, schema: &SchemaName, grantee: &str) -> String {
-    let role = role.of(schema);
-    format!("GRANT {role} to {grantee} (`outbox-relay migrate roles` prints it; reapply it after an upgrade)")
+    let role = role.hint(schema);
+    format!(
+        "grant {role} to {grantee} (the SQL from `outbox-relay migrate roles` creates it; reapply it after an upgrade)"
+    )
 }

@@ -285,8 +285,8 @@ fn privilege_warning(page: &events::Page, schema: &SchemaName) -> Option<String>
     }
 
     let tables = page.unreadable.join(" and ");
-    let role = Role::Reader.of(schema);
-    Some(format!("this database login cannot search {tables}; GRANT {role} to it"))
+    let role = Role::Reader.hint(schema);
+    Some(format!("this database login cannot search {tables}; grant it {role}"))
 }
 
 fn state_name<S: Serializer>(state: &State, serializer: S) -> std::result::Result<S::Ok, S::Error> {

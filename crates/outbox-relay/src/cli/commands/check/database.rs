@@ -46,7 +46,7 @@ pub(super) async fn check(selection: &Selection<'_>) -> Result<Vec<Finding>, Com
 fn privileges_hint(outbox: &Outbox, first: &Outbox) -> String {
     let mut hint = format!("after adding a {}, apply the output of `outbox-relay migrate roles`", outbox.noun());
     if outbox.consumer().is_some() && first.consumer().is_some() {
-        hint += &format!(", and grant {} to this login", Role::Relay.of(outbox.schema()));
+        hint += &format!(", and grant this login {}", Role::Relay.hint(outbox.schema()));
     }
     hint
 }

@@ -219,9 +219,12 @@ fn search_reports_the_tables_that_a_role_cannot_read() {
         finished.stdout + &finished.stderr
     };
     let partial = run_as("relay", "events list");
-    assert!(partial.contains(&id) && partial.contains("dead_letters and history; GRANT outbox_reader"), "{partial}");
+    assert!(
+        partial.contains(&id) && partial.contains("dead_letters and history; grant it the reader role"),
+        "{partial}"
+    );
     let complete = run_as("reader", "events list");
     assert!(complete.contains(&id) && !complete.contains("GRANT"), "{complete}");
-    assert!(run_as("reader", "routes pause orders --reason test").contains("GRANT outbox_operator"));
+    assert!(run_as("reader", "routes pause orders --reason test").contains("the operator role"));
     assert!(run_as("operator", "routes pause orders --reason test").starts_with("paused"));
 }

@@ -49,12 +49,12 @@ fn each_role_runs_its_commands_and_errors_name_the_missing_grant() {
     let enqueue = &["enqueue", "--aggregate-type", "a", "--aggregate-id", "1", "--event-type", "b", "--payload", "1"];
     let discard = &["dead-letters", "discard", "--all", "--reason", "test data"];
     let duties: [RoleCase<'_>; 5] = [
-        ("producer", &[enqueue], &["status"], &["_sqlx_migrations", "GRANT outbox_reader"]),
+        ("producer", &[enqueue], &["status"], &["_sqlx_migrations", "the reader role"]),
         (
             "relay",
             &[&["check", "--connect"], &["status"], &["retries", "list"], &["blocked", "retry", "--all"]],
             discard,
-            &["dead_letters", "GRANT outbox_operator"],
+            &["dead_letters", "the operator role"],
         ),
         (
             "reader",
@@ -66,7 +66,7 @@ fn each_role_runs_its_commands_and_errors_name_the_missing_grant() {
                 &["dead-letters", "show", ID],
             ],
             enqueue,
-            &["events", "GRANT outbox_producer"],
+            &["events", "the producer role"],
         ),
         (
             "operator",
@@ -78,7 +78,7 @@ fn each_role_runs_its_commands_and_errors_name_the_missing_grant() {
                 discard,
             ],
             &["migrate", "up", "--no-doorbell"],
-            &["events", "GRANT outbox_migrator"],
+            &["events", "the migrator role"],
         ),
         (
             "migrator",
