@@ -125,6 +125,12 @@ fn token_from_init_is_private_and_works_only_while_its_file_is_usable() {
         std::fs::write(&file, [0xff, 0xfe, b'a', 0]).unwrap();
         assert_responds(&address, PATH, &token, 403, "is not valid UTF-8");
         assert_eq!(running.log_with("key")["error"], "is not valid UTF-8");
+        let check_env = [&[("OUTBOX__DATABASE__URL", "postgres://127.0.0.1:1/app")], env].concat();
+        std::fs::write(&file, "short").unwrap();
+        let checked = relay(directory.path(), &["check"], &check_env, "");
+        let report = format!("{}{}", checked.stdout, checked.stderr);
+        assert!(checked.code != Some(0) && report.contains("must have 16 to 512 characters"), "{checked:?}");
+
         std::fs::remove_file(&file).unwrap();
         assert_responds(&address, "/ui/", &token, 403, "be read");
 

@@ -92,6 +92,14 @@ fn check_config(selection: &Selection<'_>) -> Vec<Finding> {
 
     let mut findings = vec![Finding::new("config", Grade::Ok, "the configuration is valid".to_owned())];
     findings.extend(warnings.into_iter().map(|text| Finding::new("config", Grade::Warning, text)));
+
+    // The token file beside the configuration is read only when it is used.
+    if let Some(token) = &selection.settings.admin.token
+        && let Err(cause) = token.current()
+    {
+        let text = format!("the token file is unusable, so the API and the console refuse its token: {cause}");
+        findings.push(Finding::new("admin", Grade::Error, text));
+    }
     findings
 }
 
