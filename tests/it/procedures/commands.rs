@@ -81,3 +81,21 @@ async fn erasure_fails_until_a_consumer_that_is_not_in_the_file_has_no_copy() {
     expect(call(&config, &format!("{erase} --outbox consumer_billing")), 0, &["consumer_billing: 1 erased"]);
     expect(call(&config, erase), 0, &["outbox: 0 erased"]);
 }
+
+#[tokio::test(flavor = "multi_thread")]
+async fn change_to_all_outboxes_fails_if_it_leaves_out_events_of_a_consumer_that_is_not_in_the_file() {
+    let db = Database::shared("commands_left_out");
+    let config = RelayConfig::new(&db.url());
+    add_unconfigured_consumer(&db);
+    db.psql(
+        "INSERT INTO consumer_billing.events (aggregate_type, aggregate_id, event_type, payload)
+         VALUES ('order', '1', 'paid', '1')",
+    );
+
+    for change in ["dead-letters discard", "dead-letters redrive", "events discard"] {
+        let command = format!("{change} --all-outboxes --reason test --aggregate-type order --aggregate-id");
+        expect(call(&config, &format!("{command} 1")), 1, &["left out", "--outbox consumer_billing, 1 would be"]);
+        expect(call(&config, &format!("{command} 2")), 0, &["consumer_billing: no event matches"]);
+    }
+    assert_eq!(db.number("SELECT count(*) FROM consumer_billing.all_events").await, 2);
+}

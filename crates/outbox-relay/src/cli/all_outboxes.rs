@@ -31,6 +31,7 @@ use crate::admin::response::Items;
 use crate::admin::routes::RouteChanged;
 use crate::admin::{Action, AdminError, AdminService, EventQuery, Filter, Page, RouteChange};
 use crate::cli::settings::{Outbox, OutboxKind, for_admin};
+use crate::command_line::quoted;
 
 const SUPPORTED: &str = "--all-outboxes applies to the `list` of events, dead-letters, blocked, retries and scheduled, \
     to `events discard` and `erase`, `dead-letters redrive` and `dead-letters discard`, and with `[outboxes]` to \
@@ -156,14 +157,34 @@ async fn run_bulk_change(
     let has_rate = bulk.rate.is_some();
     let turn = tokio::sync::Mutex::new(());
 
-    let discovered = unless_only_main(selection.discover().await)?;
+    let discovered = unless_only_main(selection.discover_readable().await)?;
     let results = run_on_each(&discovered, async |outbox| {
+        if outbox.is_recorded_consumer() {
+            return Box::pin(ensure_no_match(outbox, action, bulk.clone())).await;
+        }
+
         let _turn = if has_rate { Some(turn.lock().await) } else { None };
         change_outbox(outbox, action, &bulk, output).await
     })
     .await;
 
     print_results(&results, output)
+}
+
+/// Fails if a consumer that is not in the configuration has matching events. It may be another service's, so only a
+/// command that names it changes them.
+async fn ensure_no_match(consumer: &Outbox, action: Action, mut bulk: BulkChange) -> Result<Reply, CommandError> {
+    bulk.change.dry_run = true;
+    let outcome = run_to_end(for_admin::admin_for_operator(consumer), action, bulk, ResumeHint::Omit).await?;
+    if outcome.affected == 0 {
+        return Ok(Reply { text: "no event matches".to_owned(), data: outcome.to_json() });
+    }
+
+    Err(CommandError::Failed(format!(
+        "left out, because this consumer is not in the configuration; with --outbox {}, {}",
+        quoted(&consumer.name),
+        outcome.summary
+    )))
 }
 
 async fn change_outbox(
