@@ -3,7 +3,7 @@
 //! 1. [`confirm`] counts the matching events (the *preview*), and shows a form that asks for a reason.
 //! 2. Submitting the form calls [`apply`], which changes one batch. While more events remain, it returns a progress
 //!    page whose form `console.js` submits again.
-//! 3. After the last batch, `apply` shows the result.
+//! 3. After the last batch, `apply` redirects to [`result`], so that a reload changes nothing.
 //!
 //! Any relay can serve each of these requests. The form's URL carries the filter, and these parameters:
 //!
@@ -78,14 +78,13 @@ pub(super) async fn apply(
     Extension(submissions): Extension<Arc<Submissions>>,
     params: Params,
 ) -> Reply {
-    // A form from a relay of an earlier release has no ID.
-    let form: u64 = params.parse("form")?.unwrap_or_else(|| fastrand::u64(..));
+    let form: u64 = params.require("form")?;
     let key = format!("{form} {}", params.get("after").unwrap_or_default());
 
     submissions.run_once(key, Box::pin(apply_batch(call, user, params))).await
 }
 
-/// Applies one batch, and shows either the form for the next one or the result.
+/// Applies one batch, and shows the form for the next one, or redirects to the result.
 async fn apply_batch(call: OutboxCall, user: User, mut params: Params) -> Reply {
     let operation = Operation::requested(&params)?;
     let mut progress = Progress::read_from(&params)?;
@@ -115,8 +114,19 @@ async fn apply_batch(call: OutboxCall, user: User, mut params: Params) -> Reply 
             Ok(progress_page(operation, &next_params, &progress, None))
         }
         None => {
-            let keeps_event_id = !operation.deletes() && !assigns_new_ids;
-            Ok(result_page(operation, &params, &progress, &batch, keeps_event_id))
+            let mut result = Params::of("action", operation.name).with("not_reached", batch.not_reached.join("\n"));
+            if let Some(unrouted) = params.get("unrouted") {
+                result = result.with("unrouted", unrouted);
+            }
+
+            // The result links to the event, if that still exists under its ID.
+            if let Some(id) = params.get("event_id")
+                && !operation.deletes()
+                && !assigns_new_ids
+            {
+                result = result.with("event_id", id);
+            }
+            Ok(Page::redirect(progress.write_to(&result).url("changed")))
         }
     }
 }
@@ -352,14 +362,11 @@ fn progress_bar(progress: &Progress) -> Markup {
     }
 }
 
-/// `keeps_event_id` is whether a changed event still exists under its ID, so that its page can be linked.
-fn result_page(
-    operation: &Operation,
-    params: &Params,
-    progress: &Progress,
-    last_batch: &BatchResult,
-    keeps_event_id: bool,
-) -> Page {
+/// Shows the result of a change, which [`apply`] has put into the parameters.
+pub(super) async fn result(params: Params) -> Reply {
+    let operation = Operation::requested(&params)?;
+    let progress = Progress::read_from(&params)?;
+
     let list_url = match operation.action {
         // The console discards pending events only if they are unrouted, and the routes page lists those.
         Action::DiscardEvents => "routes".to_owned(),
@@ -367,9 +374,7 @@ fn result_page(
     };
     let links = html! {
         .actions {
-            @if keeps_event_id {
-                @if let Some(id) = params.get("event_id") { a.button.primary href=(event_url(id)) { "View event" } }
-            }
+            @if let Some(id) = params.get("event_id") { a.button.primary href=(event_url(id)) { "View event" } }
             a.button href=(list_url) { "Back to the list" }
         }
     };
@@ -387,12 +392,12 @@ fn result_page(
 
     let body = html! {
         @if let Some(reason) = &progress.rejection { (skipped_notice(progress.skipped, reason)) }
-        @for place in &last_batch.not_reached {
+        @for place in params.get("not_reached").unwrap_or_default().lines() {
             (notice(Tone::Warn, html! { p { "Not reached: " (text_with_code(place)) } }))
         }
         .card { (outcome) }
     };
-    Page::new(operation.verb, body)
+    Ok(Page::new(operation.verb, body))
 }
 
 fn skipped_notice(skipped: u64, last_reason: &str) -> Markup {

@@ -8,7 +8,7 @@ use std::time::Duration;
 
 use axum::Extension;
 use axum::http::StatusCode;
-use axum::response::{Html, IntoResponse, Response};
+use axum::response::{Html, IntoResponse, Redirect, Response};
 use maud::{DOCTYPE, Markup, html};
 use outbox_pg::status::Status;
 
@@ -37,11 +37,18 @@ pub(super) struct Page {
     refreshes: bool,
     /// The numbers to show in the sidebar.
     counts: Option<Counts>,
+    /// The link that the browser opens instead of this page.
+    redirect: Option<String>,
 }
 
 impl Page {
     pub(super) const fn new(title: &'static str, body: Markup) -> Self {
-        Self { title, body, status: StatusCode::OK, refreshes: false, counts: None }
+        Self { title, body, status: StatusCode::OK, refreshes: false, counts: None, redirect: None }
+    }
+
+    /// Sends the browser to another page after a form, so that a reload does not submit the form again.
+    pub(super) fn redirect(link: String) -> Self {
+        Self { redirect: Some(link), ..Self::new("", Markup::default()) }
     }
 
     /// Makes the browser reload the content periodically. Only for responses to GET.
@@ -119,6 +126,9 @@ impl Page {
 /// Leaves the body empty. The authentication middleware renders the page from the response's extensions.
 impl IntoResponse for Page {
     fn into_response(self) -> Response {
+        if let Some(link) = &self.redirect {
+            return Redirect::to(link).into_response();
+        }
         (self.status, Extension(self)).into_response()
     }
 }

@@ -114,6 +114,7 @@ fn outbox_pages(prefix: &str) -> Routes {
         .route(&format!("{prefix}/event"), get(event::page))
         .route(&format!("{prefix}/dead-letters"), get(dead_letters::page))
         .route(&format!("{prefix}/change"), get(change::confirm).post(change::apply))
+        .route(&format!("{prefix}/changed"), get(change::result))
         .route(&format!("{prefix}/routes"), get(routes::page))
         .route(&format!("{prefix}/route"), get(route::page))
         .route(&format!("{prefix}/route-change"), get(routes::confirm).post(routes::apply))

@@ -43,7 +43,7 @@ pub(super) const SELECTED: &str = "selected";
 pub(super) const TYPED: &str = "typed";
 
 /// The keys of all parameters that are not [`FILTERS`].
-const OTHERS: [&str; 18] = [
+const OTHERS: [&str; 19] = [
     // Searching and paging.
     "q",      // The text in the search box.
     "state",  // The state of the events to list.
@@ -58,10 +58,11 @@ const OTHERS: [&str; 18] = [
     "new_id", // Whether events that are sent again get new IDs.
     "form",   // Identifies the confirmation form, so that it is applied once.
     // The progress of a change.
-    "total",     // The number of events to change.
-    "done",      // The number changed so far.
-    "skipped",   // The number skipped as invalid so far.
-    "rejection", // Why the last of those was skipped.
+    "total",       // The number of events to change.
+    "done",        // The number changed so far.
+    "skipped",     // The number skipped as invalid so far.
+    "rejection",   // Why the last of those was skipped.
+    "not_reached", // Where copies may remain, one place on each line.
     // Signing in.
     "name",  // The user's name.
     "token", // The user's token.

@@ -1,6 +1,6 @@
 //! Runs each submission of a form once.
 //!
-//! A browser sends a form again after a double click or a reload. Applying it again would replay events twice, or
+//! A browser sends a form again after a double click, or a reload between two batches. Applying it again would replay events twice, or
 //! report that nothing has changed. The repetition therefore gets the result of the first request.
 
 use std::collections::VecDeque;

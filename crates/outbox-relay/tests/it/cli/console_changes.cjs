@@ -92,8 +92,8 @@ async function applyToTwoEvents(page, { list, verb, result, route }) {
   await navigate(page, () => page.getByRole("button", { name: `${verb} 2 events` }).dblclick());
   await seeHeading(page, `2 events ${result}`);
 
-  // This sends the form again.
-  await page.reload();
+  // A reload can reach another relay, so it must not send the form again.
+  assert.equal((await page.reload())?.request().method(), "GET");
   await seeHeading(page, `2 events ${result}`);
 
   await page.goBack();

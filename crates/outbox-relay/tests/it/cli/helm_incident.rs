@@ -99,7 +99,7 @@ fn redrive_in_console(address: &str, token: &str, aggregate_id: &str) {
     let query = form.split_once('"').unwrap().0.replace("&amp;", "&");
 
     let changed = request(address, "POST", &format!("change?{query}"), cookie, "reason=fixed");
-    assert!(changed.starts_with("HTTP/1.1 200 "), "{changed}");
+    assert!(changed.starts_with("HTTP/1.1 303 ") && changed.contains("done=1"), "{changed}");
 }
 
 fn next_delivered_aggregate(running: &Running) -> Value {
