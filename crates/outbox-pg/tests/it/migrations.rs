@@ -322,7 +322,7 @@ async fn migration_of_both_tables_does_not_deadlock_with_a_producer() {
         let migrating = async {
             // On a slow machine, the wait for a lock can time out.
             while let Err(error) = migrate::up(&mut conn, &schema).await {
-                assert!(!format!("{error:?}").contains("deadlock"), "{error:?}");
+                assert!(matches!(error, MigrateError::InUse { .. }), "{error:?}");
             }
         };
         let producing = async {
