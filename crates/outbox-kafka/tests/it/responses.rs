@@ -163,11 +163,14 @@ async fn delivery_resumes_in_order_after_any_error_code() {
         let broker = broker(1).await;
         let publisher = connect(config(&broker).with_topic_max_bytes(1 << 20));
         let events = events_of_one_aggregate(6);
-        deliver_in_order(&publisher, &events[..2]).await;
+        assert_eq!(deliver_in_order(&publisher, &events[..2]).await, [0; 0]);
 
         broker.on_once(ApiKey::Produce, move |_| Control::Error(code));
-        deliver_in_order(&publisher, &events[2..4]).await;
-        deliver_in_order(&publisher, &events[4..]).await;
+        let rejected = deliver_in_order(&publisher, &events[2..4]).await;
+        let blames_record =
+            matches!(code, ErrorCode::MessageTooLarge | ErrorCode::RecordListTooLarge | ErrorCode::InvalidRecord);
+        assert!(rejected.is_empty() || (blames_record && rejected == [3]), "{code:?} rejected {rejected:?}");
+        assert_eq!(deliver_in_order(&publisher, &events[4..]).await, [0; 0], "{code:?}");
 
         let mut stored: Vec<_> = broker.all_records(TOPIC).unwrap().into_iter().map(|record| record.value).collect();
         stored.dedup();
@@ -351,7 +354,7 @@ async fn delivery_resumes_after_an_outage_although_the_only_bootstrap_server_has
     assert!(cluster.create_topic(TOPIC, 1) && cluster.set_leader(TOPIC, 0, 0));
     let config = KafkaConfig::new(cluster.broker_addr(1).unwrap().to_string()).with_topic(TOPIC);
     let publisher = connect(config.with_confirm_timeout(SHORT).with_connect_timeout(SHORT));
-    deliver_in_order(&publisher, &events(1)).await;
+    assert_eq!(deliver_in_order(&publisher, &events(1)).await, [0; 0]);
 
     // A failed check discards the client.
     cluster.crash(1);
@@ -361,6 +364,6 @@ async fn delivery_resumes_after_an_outage_although_the_only_bootstrap_server_has
 
     cluster.restart(0);
     let before = stored(&cluster);
-    deliver_in_order(&publisher, &events(1)).await;
+    assert_eq!(deliver_in_order(&publisher, &events(1)).await, [0; 0]);
     assert!(stored(&cluster) > before);
 }

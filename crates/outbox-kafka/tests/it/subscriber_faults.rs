@@ -30,7 +30,8 @@ async fn subscriber_moves_on_from_a_leader_that_has_died() {
     let mut subscriber = KafkaSubscriber::connect(config).unwrap();
 
     let mut send_and_receive = async || {
-        deliver_in_order(&connect(new_config(&survivor).with_topic("orders")), &events(1)).await;
+        let publisher = connect(new_config(&survivor).with_topic("orders"));
+        assert_eq!(deliver_in_order(&publisher, &events(1)).await, [0; 0]);
         let receiving = async { while !subscriber.receive(10).await.is_ok_and(|batch| !batch.is_empty()) {} };
         guarded("the event is received", receiving).await;
         subscriber.acknowledge().await.unwrap();
@@ -48,7 +49,7 @@ async fn subscriber_joins_although_the_only_bootstrap_server_has_gone() {
     assert!(cluster.create_topic("orders", 1) && cluster.set_leader("orders", 0, 0));
     cluster.set_group_coordinator("billing", 0);
     let [survivor, bootstrap] = [0, 1].map(|node| cluster.broker_addr(node).unwrap().to_string());
-    deliver_in_order(&connect(new_config(&survivor).with_topic("orders")), &events(1)).await;
+    assert_eq!(deliver_in_order(&connect(new_config(&survivor).with_topic("orders")), &events(1)).await, [0; 0]);
 
     // Each use of the cluster, until the subscriber has joined, connects a new client.
     let config = KafkaSubscriberConfig::new(&bootstrap, "orders", "billing").with_connection(new_config(&bootstrap));

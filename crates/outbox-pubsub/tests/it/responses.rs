@@ -180,7 +180,7 @@ async fn delivery_resumes_in_order_after_any_documented_error() {
         })
         .await;
         let events = events_of_one_aggregate(3);
-        deliver_in_order(&stub.publisher("orders"), &events).await;
+        assert_eq!(deliver_in_order(&stub.publisher("orders"), &events).await, [0; 0], "{status}");
 
         let calls = stub.publishes();
         let accepted = calls.iter().skip(1).flat_map(|call| call.messages());

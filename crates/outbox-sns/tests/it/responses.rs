@@ -45,7 +45,9 @@ async fn delivery_resumes_in_order_after_any_documented_error() {
         .await;
 
         let events = events_of_one_aggregate(3);
-        deliver_in_order(&stub.publisher("orders.fifo"), &events).await;
+        let rejected = deliver_in_order(&stub.publisher("orders.fifo"), &events).await;
+        let too_large: &[i64] = if code == "BatchRequestTooLong" { &[2] } else { &[] };
+        assert_eq!(rejected, too_large, "{code}");
 
         let index = |request: &String| events.iter().position(|event| request.contains(&event.event_id.to_string()));
         let sent: Vec<_> = requests.lock().unwrap().iter().filter_map(index).collect();

@@ -183,7 +183,10 @@ async fn delivery_resumes_in_order_after_any_documented_error() {
         })
         .await;
 
-        deliver_in_order(&SqsPublisher::connect(stub.config()).unwrap(), &events_of_one_aggregate(3)).await;
+        let rejected =
+            deliver_in_order(&SqsPublisher::connect(stub.config()).unwrap(), &events_of_one_aggregate(3)).await;
+        let too_large: &[i64] = if code == "BatchRequestTooLong" { &[2] } else { &[] };
+        assert_eq!(rejected, too_large, "{code}");
         assert_eq!(*bodies.lock().unwrap(), [1, 2, 2, 3].map(|number| format!("{{\"number\":{number}}}")), "{code}");
     }
 }
