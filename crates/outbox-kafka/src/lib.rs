@@ -25,6 +25,7 @@ pub use config::{
     DEFAULT_MAX_MESSAGE_BYTES, DEFAULT_TOPIC, KafkaConfig, Partitioner, SaslMechanism,
 };
 pub use converter::Converter;
+/// The client library, which is pinned to an exact version. Use this re-export for [`KafkaPublisher::from_client`].
 pub use krafka;
 pub use outbox_core::{ConfigError, Errors};
 pub use publisher::KafkaPublisher;

@@ -89,7 +89,8 @@ pub struct Selector {
     /// Matches any of these event types.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub event_types: Vec<String>,
-    /// Matches this error kind, such as `failed`.
+    /// Matches this error kind, such as `failed`. It is a string because newer relays can store new kinds, so a
+    /// misspelled kind matches nothing.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub kind: Option<String>,
     /// Matches events that failed with exactly this error text.
