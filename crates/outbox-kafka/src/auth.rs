@@ -76,7 +76,10 @@ fn fetched_tokens(url: &str, config: &KafkaConfig) -> krafka::Result<AuthConfig>
         provider = provider.scope(scope);
     }
     if let Some(file) = &config.ca_file {
-        provider = provider.ca_cert(file.to_string_lossy());
+        provider = match outbox_tls::read_if_marked(file) {
+            Some(pem) => provider.ca_cert_pem(pem),
+            None => provider.ca_cert(file.to_string_lossy()),
+        };
     }
     for (name, value) in config.sasl_extensions() {
         provider = provider.sasl_extension(name, value);

@@ -1,9 +1,11 @@
 //! Builds the client's TLS configuration and explains connections that close right after the handshake.
 
-use std::path::Path;
+use std::io;
+use std::path::{Path, PathBuf};
 use std::time::Duration;
 
-use krafka::auth::TlsConfig;
+use krafka::KrafkaError;
+use krafka::auth::{TlsConfig, TlsIdentity};
 use outbox_core::PublishError;
 
 use crate::config::KafkaConfig;
@@ -14,16 +16,25 @@ use crate::error::unavailable;
 /// session.
 pub(crate) const TLS_RELOAD_INTERVAL: Duration = Duration::from_secs(60);
 
-/// Trusts the system's CA certificates and `ca_file`. The client reads the files when it connects.
+/// Trusts the system's CA certificates and `ca_file`. The files are read when the client connects and reloads.
 pub(crate) fn tls_config(config: &KafkaConfig) -> TlsConfig {
     let mut tls = TlsConfig::new().with_native_roots();
     if let Some(file) = &config.ca_file {
-        tls = tls.with_ca_cert(path_text(file));
+        tls = match outbox_tls::read_if_marked(file) {
+            Some(pem) => tls.with_ca_cert_pem(pem),
+            None => tls.with_ca_cert(path_text(file)),
+        };
     }
-    if let (Some(cert), Some(key)) = (&config.cert_file, &config.key_file) {
-        tls = tls.with_client_cert(path_text(cert), path_text(key));
+    if let (Some(cert), Some(key)) = (config.cert_file.clone(), config.key_file.clone()) {
+        tls = tls.with_client_identity_provider(move || read_identity(cert.clone(), key.clone()));
     }
     tls
+}
+
+async fn read_identity(cert: PathBuf, key: PathBuf) -> krafka::Result<TlsIdentity> {
+    let read = move || io::Result::Ok(TlsIdentity::from_pem(outbox_tls::read(&cert)?, outbox_tls::read(&key)?));
+    let identity = tokio::task::spawn_blocking(read).await.unwrap_or_else(|error| Err(error.into()));
+    identity.map_err(|error| KrafkaError::config(error.to_string()))
 }
 
 /// Suggests checking the client certificate when a TLS connection closes without an explanation.

@@ -72,14 +72,8 @@ async fn read_line(file: &Path) -> std::io::Result<String> {
     Ok(read_text(file).await?.trim_end_matches(['\r', '\n']).to_owned())
 }
 
-async fn read_text(file: &Path) -> std::io::Result<String> {
-    let bytes = read_bytes(file).await?;
-    String::from_utf8(bytes)
-        .map_err(|_| std::io::Error::new(std::io::ErrorKind::InvalidData, format!("{}: not UTF-8", file.display())))
-}
-
 /// Reads a file on the blocking thread pool. Errors name the file.
-pub(crate) async fn read_bytes(file: &Path) -> std::io::Result<Vec<u8>> {
+async fn read_text(file: &Path) -> std::io::Result<String> {
     let path = file.to_owned();
-    tokio::task::spawn_blocking(move || outbox_tls::read(&path)).await?
+    tokio::task::spawn_blocking(move || outbox_tls::read_text(&path)).await?
 }

@@ -132,7 +132,8 @@ fn unloadable(error: &BuildError) -> PublishError {
 
     unavailable(format!(
         "cannot load Application Default Credentials: the file that GOOGLE_APPLICATION_CREDENTIALS names, or else \
-         that of `gcloud auth application-default login`, {cause}"
+         that of `gcloud auth application-default login`, {cause}; it must be JSON in UTF-8 without a byte \
+         order mark"
     ))
 }
 

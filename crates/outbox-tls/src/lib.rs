@@ -1,4 +1,4 @@
-//! Loads CA certificates and client identities for the outbox crates. Internal: this API is not stable.
+//! Loads CA certificates, client identities and [text] files for the outbox crates. Internal: this API is not stable.
 //!
 //! Loading blocks on file I/O and is never cached, so callers pick up renewed certificates. Errors name the file and the
 //! likely cause, but never quote the content, because it may be a private key. Where a client library parses the files
@@ -31,6 +31,7 @@
 
 mod file;
 mod pem;
+pub mod text;
 
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
@@ -41,7 +42,7 @@ use rustls::client::WantsClientCert;
 use rustls::crypto::CryptoProvider;
 use rustls::{ClientConfig, ConfigBuilder, RootCertStore};
 
-pub use self::file::{HIDDEN_NAME, may_be_secret, read};
+pub use self::file::{HIDDEN_NAME, may_be_secret, read, read_if_marked, read_text};
 pub use self::pem::{PemError, certificates, private_key};
 
 /// The PEM files of a TLS client.

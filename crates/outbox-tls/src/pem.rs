@@ -53,8 +53,8 @@ fn likely_cause(pem: &[u8]) -> &'static str {
 
     if text.is_empty() {
         "it is empty"
-    } else if pem.starts_with(b"\xEF\xBB\xBF") || pem.starts_with(b"\xFF\xFE") || pem.starts_with(b"\xFE\xFF") {
-        "it starts with a byte order mark; save it as UTF-8 without one"
+    } else if text.contains('\0') {
+        "it is in another format, such as DER, or UTF-16 without a byte order mark; save it as PEM in UTF-8"
     } else if text.starts_with(BEGIN_IN_BASE64) {
         "it is encoded in base64 once too often; decode it"
     } else if text.starts_with('{') || !text.contains("-----BEGIN") {
@@ -84,7 +84,7 @@ mod tests {
     fn error_names_the_damage() {
         for (pem, cause) in [
             (String::new(), "empty"),
-            (format!("\u{feff}{KEY}"), "byte order mark"),
+            (KEY.chars().flat_map(|c| [c, '\0']).collect(), "UTF-16"),
             ("LS0tLS1CRUdJTiBQUklWQVRF".to_owned(), "base64"),
             (format!(r#"{{"private_key": {KEY:?}}}"#), "another format"),
             (format!("\"{KEY}\""), "quotes"),

@@ -52,6 +52,26 @@ impl PemSettings {
     }
 }
 
+/// Replaces each file that starts with a byte order mark, which the driver cannot parse, with its decoded content.
+pub(crate) fn with_decoded_files(mut options: PgConnectOptions) -> PgConnectOptions {
+    let PemSettings { root, certificate, key } = PemSettings::of(&options);
+
+    if let Some(pem) = read_if_marked(root) {
+        options = options.ssl_root_cert_from_pem(pem);
+    }
+    if let Some(pem) = read_if_marked(certificate) {
+        options = options.ssl_client_cert_from_pem(pem);
+    }
+    if let Some(pem) = read_if_marked(key) {
+        options = options.ssl_client_key_from_pem(pem);
+    }
+    options
+}
+
+fn read_if_marked(setting: Option<String>) -> Option<Vec<u8>> {
+    outbox_tls::read_if_marked(Path::new(setting?.strip_prefix("file: ")?))
+}
+
 fn load<T>(name: &str, setting: &str, parse: fn(&[u8]) -> Result<T, PemError>) -> Result<T, String> {
     let Some(path) = setting.strip_prefix("file: ") else {
         return parse(setting.as_bytes()).map_err(|error| format!("{name}: {error}"));

@@ -85,15 +85,17 @@ const fn needs(command: &Command, selects_outboxes: bool) -> Needs {
 
 /// Loads the settings, and starts logging as they say.
 ///
-/// Misspelt environment variables are reported too: among the errors if the configuration is invalid, or else as
-/// warnings in the log.
+/// Misspelt environment variables, and files that a client library cannot read, are reported too: among the errors if
+/// the configuration is invalid, or else as warnings in the log.
 fn load_settings_and_start_logging(
     inputs: &Inputs,
     needs: Needs,
     brokers: &'static [Broker],
     transforms: &Transforms,
 ) -> Result<Settings, CommandError> {
-    let hints = settings::near_miss::variables(&inputs.env, brokers);
+    let mut hints = settings::near_miss::variables(&inputs.env, brokers);
+    hints.extend(settings::foreign_files::with_byte_order_mark(&inputs.env));
+
     let settings = match settings::load(inputs, needs, brokers) {
         Ok(settings) => settings,
         Err(problems) => return Err(CommandError::Config(problems.into_iter().chain(hints).collect())),

@@ -15,6 +15,7 @@ use sqlx::postgres::{PgConnectOptions, PgSslMode};
 
 use super::conninfo::{self, MALFORMED, Parameters};
 use super::support::{self, SSL_MODE, SSL_ROOT};
+use crate::db::pem::with_decoded_files;
 
 /// Shown in `pg_stat_activity` unless the connection string sets a name.
 pub(super) const APPLICATION_NAME: &str = "outbox-relay";
@@ -88,7 +89,7 @@ fn hosts(parameters: &Parameters, ca_file: Option<&Path>) -> Result<Vec<PgConnec
     let mut hosts = Vec::new();
     for (host, port) in names.iter().zip(ports.iter().cycle()) {
         let options = host_options(host, port, parameters)?;
-        hosts.push(with_tls(options, parameters, ca_file)?);
+        hosts.push(with_decoded_files(with_tls(options, parameters, ca_file)?));
     }
     Ok(hosts)
 }

@@ -2,7 +2,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt::Display;
-use std::io::Read;
+use std::io::{ErrorKind, Read};
 use std::path::{Path, PathBuf};
 use std::time::{Duration, SystemTime};
 
@@ -11,6 +11,7 @@ use base64::engine::general_purpose::STANDARD;
 use clap::Args;
 use outbox_core::units::parse_time;
 use outbox_core::{EventId, NewEvent, Payload, parse_headers};
+use outbox_tls::text;
 use serde::{Deserialize, Deserializer, Serialize};
 use serde_json::value::RawValue;
 use uuid::Uuid;
@@ -20,7 +21,7 @@ use crate::admin::failure::CommandError;
 use crate::admin::response::Items;
 use crate::admin::{AdminService, Due};
 use crate::cli::print::output::{Output, print};
-use crate::cli::settings::{parse_duration, text_file};
+use crate::cli::settings::parse_duration;
 
 pub(crate) const EXAMPLES: &str = "\
 Examples:
@@ -149,9 +150,9 @@ fn read_payload(path: &Path, content_type: Option<&str>) -> Result<Payload, Comm
         return Ok(Payload::bytes(data, content_type.to_owned()));
     }
 
-    // The bytes are only converted if they have a byte order mark. They are validated when the event is written.
-    let json_bytes = text_file::to_utf8(&data).map_err(|problem| unreadable_payload(&name, problem))?;
-    Ok(Payload::raw_json(json_bytes.into_owned()))
+    // The JSON is validated when the event is written.
+    let json = text::decode(&data).map_err(|problem| unreadable_payload(&name, problem))?;
+    Ok(Payload::raw_json(json))
 }
 
 fn unreadable_payload(name: &str, problem: impl Display) -> CommandError {
@@ -160,16 +161,12 @@ fn unreadable_payload(name: &str, problem: impl Display) -> CommandError {
 
 /// Reads at most [`MAX_INPUT_BYTES`]. `name` stands for the input in errors.
 fn read_limited(input: impl Read, name: &str) -> Result<Vec<u8>, CommandError> {
-    let mut data = Vec::new();
-    input
-        .take(MAX_INPUT_BYTES + 1)
-        .read_to_end(&mut data)
-        .map_err(|error| CommandError::Failed(format!("{name} can't be read: {error}")))?;
-
-    if data.len() as u64 > MAX_INPUT_BYTES {
-        return Err(CommandError::Usage(format!("{name} exceeds {MAX_INPUT_BYTES} bytes; split the input")));
-    }
-    Ok(data)
+    text::read_bytes(input, MAX_INPUT_BYTES).map_err(|error| match error.kind() {
+        ErrorKind::FileTooLarge => {
+            CommandError::Usage(format!("{name} exceeds {MAX_INPUT_BYTES} bytes; split the input"))
+        }
+        _ => CommandError::Failed(format!("{name} can't be read: {error}")),
+    })
 }
 
 /// Adds the headers to the event. Rejects duplicate names, because only the last value would be kept.
@@ -186,15 +183,16 @@ fn with_headers(mut event: NewEvent, headers: Vec<(String, String)>) -> Result<N
 
 /// Parses the input of `--stdin`.
 pub(crate) fn from_lines(input: &[u8]) -> Result<Vec<NewEvent>, CommandError> {
-    let bytes =
-        text_file::to_utf8(input).map_err(|problem| CommandError::Usage(format!("stdin can't be read: {problem}")))?;
+    let lines =
+        text::decode(input).map_err(|problem| CommandError::Usage(format!("stdin can't be read: {problem}")))?;
 
     let mut events = Vec::new();
-    for (index, line) in bytes.split(|&byte| byte == b'\n').enumerate() {
+    for (index, line) in lines.lines().enumerate() {
         if line.trim_ascii().is_empty() {
             continue;
         }
-        let event = from_line(line).map_err(|problem| CommandError::Usage(format!("line {}: {problem}", index + 1)))?;
+        let event = from_line(line.as_bytes())
+            .map_err(|problem| CommandError::Usage(format!("line {}: {problem}", index + 1)))?;
         events.push(event);
     }
 

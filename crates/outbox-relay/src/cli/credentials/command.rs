@@ -50,11 +50,11 @@ async fn run(words: &[String], variables: [(&str, &str); 3]) -> Result<String, S
         return Err(format!("failed ({status}); run it as the relay's user to see its error output"));
     }
 
-    parse_password(output)
+    parse_password(&output)
 }
 
-fn parse_password(output: Vec<u8>) -> Result<String, String> {
-    let text = String::from_utf8(output).map_err(|_| "printed invalid UTF-8")?;
+fn parse_password(output: &[u8]) -> Result<String, String> {
+    let text = outbox_tls::text::decode(output).map_err(|error| format!("cannot read the output: {error}"))?;
     let password = text.trim_end_matches(['\r', '\n']);
     if password.is_empty() || password.contains(char::is_control) {
         return Err("must print the password as one line, and nothing else".to_owned());

@@ -38,6 +38,7 @@ mod variables;
 
 // Step 2: parsing each value.
 mod broker_url;
+pub(crate) mod foreign_files;
 pub(crate) mod near_miss;
 mod resolve;
 mod secret_file;

@@ -1,6 +1,5 @@
 //! Reads secrets from files, at startup and again after rotation.
 
-use std::io::Read as _;
 use std::path::Path;
 
 use outbox_core::SecretSource;
@@ -10,15 +9,10 @@ const MAX_SECRET_BYTES: u64 = 64 * 1024;
 
 /// Returns the file's content without a byte order mark or trailing line breaks.
 pub(super) fn read(path: impl AsRef<Path>) -> Result<String, String> {
-    let mut bytes = Vec::new();
-    std::fs::File::open(path)
-        .and_then(|file| file.take(MAX_SECRET_BYTES + 1).read_to_end(&mut bytes))
+    let text = std::fs::File::open(path)
+        .and_then(|file| outbox_tls::text::read(file, MAX_SECRET_BYTES))
         .map_err(|error| format!("can't be read: {error}"))?;
-    if bytes.len() as u64 > MAX_SECRET_BYTES {
-        return Err(format!("exceeds {MAX_SECRET_BYTES} bytes"));
-    }
 
-    let text = String::from_utf8(bytes).map_err(|_| "is not valid UTF-8")?;
     let text = trim(&text);
     if text.is_empty() { Err("is empty".to_owned()) } else { Ok(text.to_owned()) }
 }

@@ -122,9 +122,9 @@ fn token_from_init_is_private_and_works_only_while_its_file_is_usable() {
         assert_responds(&address, PATH, "", 401, "missing or invalid");
         assert_responds(&address, PATH, &token, 200, "openapi");
 
-        std::fs::write(&file, [0xff, 0xfe, b'a', 0]).unwrap();
+        std::fs::write(&file, b"caf\xe9").unwrap();
         assert_responds(&address, PATH, &token, 403, "is not valid UTF-8");
-        assert_eq!(running.log_with("key")["error"], "is not valid UTF-8");
+        assert!(running.log_with("key")["error"].as_str().unwrap().contains("is not valid UTF-8"));
         let check_env = [&[("OUTBOX__DATABASE__URL", "postgres://127.0.0.1:1/app")], env].concat();
         std::fs::write(&file, "short").unwrap();
         let checked = relay(directory.path(), &["check"], &check_env, "");

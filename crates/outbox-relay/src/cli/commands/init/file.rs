@@ -1,18 +1,21 @@
 //! The file that `init` creates or extends.
 
-use std::fs::{self, OpenOptions};
+use std::fs::{self, File, OpenOptions};
 use std::io::{self, Write as _};
 use std::path::Path;
 
+use outbox_tls::text;
 use ring::rand::SystemRandom;
 use serde_json::Value;
 
 use crate::admin::failure::CommandError;
-use crate::cli::settings::token_file;
+use crate::cli::settings::{text_file, token_file};
 
 /// A configuration file that exists already.
 pub(super) struct Existing<'a> {
     path: &'a Path,
+    /// The content as it is stored.
+    bytes: Vec<u8>,
     text: String,
     tables: Value,
 }
@@ -24,11 +27,15 @@ impl<'a> Existing<'a> {
             return Ok(None);
         }
 
-        let text = fs::read_to_string(path).map_err(|error| refusal(path, &format!("cannot be read ({error})")))?;
+        let unreadable = |error: io::Error| refusal(path, &format!("cannot be read ({error})"));
+        let bytes =
+            File::open(path).and_then(|file| text::read_bytes(file, text_file::MAX_BYTES)).map_err(unreadable)?;
+        let text = text::decode(&bytes).map_err(unreadable)?;
+
         // The parser's error quotes the file, which may hold secrets.
         let tables = toml::from_str(&text).map_err(|_| refusal(path, "is not valid TOML"))?;
 
-        let file = Self { path, text, tables };
+        let file = Self { path, bytes, text, tables };
         if !["database", "route", "consumer"].into_iter().any(|table| file.has(table)) {
             return Err(refusal(path, "is not a relay's configuration"));
         }
@@ -91,12 +98,18 @@ impl<'a> Existing<'a> {
     }
 
     fn write_at_end(&self, text: &str) -> io::Result<()> {
-        let mut file = OpenOptions::new().append(true).open(self.path)?;
+        // The addition must have the encoding that the file's byte order mark announces.
+        let encoded: Vec<u8> = match self.bytes[..] {
+            [0xFF, 0xFE, ..] => text.encode_utf16().flat_map(u16::to_le_bytes).collect(),
+            [0xFE, 0xFF, ..] => text.encode_utf16().flat_map(u16::to_be_bytes).collect(),
+            _ => text.into(),
+        };
 
-        let written = file.write_all(text.as_bytes());
+        let mut file = OpenOptions::new().append(true).open(self.path)?;
+        let written = file.write_all(&encoded);
         if written.is_err() {
             // A partly written table would break a configuration that worked.
-            let _ = file.set_len(self.text.len() as u64);
+            let _ = file.set_len(self.bytes.len() as u64);
         }
         written
     }

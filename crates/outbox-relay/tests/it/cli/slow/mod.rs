@@ -18,6 +18,15 @@ mod scheduled;
 #[cfg(all(unix, feature = "kafka", feature = "nats", feature = "pubsub", feature = "rabbitmq", feature = "redis"))]
 #[cfg(all(feature = "sns", feature = "sqs", feature = "traces", feature = "webhook"))]
 mod secrets;
+#[cfg(all(
+    unix,
+    feature = "kafka-base",
+    feature = "nats",
+    feature = "rabbitmq",
+    feature = "redis",
+    feature = "webhook"
+))]
+mod text_files;
 mod time_formats;
 mod until_idle;
 mod wal;
