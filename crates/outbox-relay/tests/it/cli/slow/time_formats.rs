@@ -37,3 +37,34 @@ fn dates_postgresql_timestamps_and_compound_durations_are_accepted() {
         assert_eq!(api.get(&format!("/scheduled?since={since}&created_before=1h30m")), listed);
     }
 }
+
+#[test]
+fn extreme_creation_times_lose_no_event() {
+    let db = migrated("cli_extreme_times");
+    // Only a table that has lost its constraint can hold an infinite time.
+    db.psql(
+        "ALTER TABLE outbox.events DROP CONSTRAINT events_created_at;
+         INSERT INTO outbox.events (aggregate_type, aggregate_id, event_type, payload, created_at)
+         SELECT 'a', at, 'b', '1', at::timestamptz
+         FROM unnest(ARRAY['294276-12-31 23:59:59.999999Z', '10000-01-01Z', '0002-02-28Z BC', '4714-11-24Z BC',
+                           'infinity', '-infinity']) AS at",
+    )
+    .unwrap();
+
+    let directory = tempfile::tempdir().unwrap();
+    let env = [("OUTBOX__DATABASE__URL", db.url.as_str()), ("OUTBOX__ROUTE__0__STDOUT", "{}")];
+    let done = relay(directory.path(), &["run", "--until-idle"], &env, "");
+
+    for time in [
+        "+294276-12-31T23:59:59.999999Z",
+        "+10000-01-01T00:00:00.000000Z",
+        "-0001-02-28T00:00:00.000000Z",
+        "-4713-11-24T00:00:00.000000Z",
+    ] {
+        assert!(done.stdout.contains(&format!(r#""created_at":"{time}""#)), "{time}: {done:?}");
+    }
+    assert!(done.stderr.contains("created_at is not a finite time"), "{done:?}");
+    let kept =
+        db.psql("SELECT count(*) FROM outbox.events JOIN outbox.retries USING (id) WHERE NOT isfinite(created_at)");
+    assert_eq!(kept.unwrap(), "2");
+}
