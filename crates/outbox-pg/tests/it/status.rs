@@ -94,7 +94,7 @@ async fn status_reports_missing_schema_and_privileges() {
     let mut producer = database.connect().await;
     run(&mut producer, "SET SESSION AUTHORIZATION outbox_producer").await.unwrap();
     let error = status(&mut producer, &schema).await.unwrap_err();
-    assert!(matches!(error, StatusError::Denied { .. }) && error.to_string().contains("GRANT"), "{error}");
+    assert!(matches!(error, StatusError::Denied { .. }) && error.to_string().contains("the reader role"), "{error}");
     let mut relay = database.connect().await;
     run(&mut relay, "SET SESSION AUTHORIZATION outbox_relay").await.unwrap();
     status(&mut relay, &schema).await.unwrap();

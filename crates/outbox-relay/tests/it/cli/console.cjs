@@ -20,6 +20,16 @@ const TIMEOUT_MS = 300_000;
 /** Keeps a fast machine below the relay's limit of 10 requests per second. */
 const ACTION_INTERVAL_MS = 100;
 
+/** Gives each page a function that runs its next live refresh at once. That is otherwise up to 30 s away. */
+const DEFINE_REFRESH_NOW = `{
+  const schedule = setTimeout;
+  window.setTimeout = (task, ...rest) => {
+    const timer = schedule(task, ...rest);
+    if (task.name === "tick") window.refreshNow = () => (clearTimeout(timer), task());
+    return timer;
+  };
+}`;
+
 /**
  * Starts a proxy that removes the prefix `/tools`, and returns the router's address behind it.
  * @returns {Promise<string>}
@@ -161,6 +171,7 @@ async function browseAsReader(page) {
   await checkAccessibility(page);
 
   await page.locator("h1").selectText();
+  await page.evaluate("{ const { now } = Date; Date.now = () => now() + 60_000; refreshNow(); }");
   await see(page, "Stale for", "#live");
   const short = (await page.locator(".heading code").innerText()).slice(-12);
   await page.getByRole("searchbox").fill(`…${short}`);
@@ -184,9 +195,7 @@ async function readNotice(page) {
   const remedy = page.locator(".notice details small").first();
   assert.equal(await remedy.isVisible(), false);
   await page.locator(".notice summary").first().press("Enter");
-  // The second refresh starts only after the first has been applied.
-  await page.waitForRequest(page.url());
-  await page.waitForRequest(page.url());
+  await page.evaluate("refreshNow()");
   assert.equal(await remedy.isVisible(), true);
 }
 
@@ -215,6 +224,7 @@ async function recoverStuckEvent(page) {
   await confirm(other, "Redrive", "Redrive 1 event");
   await see(other, "1 event redriven");
   await other.close();
+  await page.evaluate("refreshNow()");
   await see(page, "The broker acknowledged it", ".notice");
 }
 
@@ -252,12 +262,14 @@ async function discardOneReason(page) {
   await follow(page, "Dead letters");
   await follow(page, `${markup} *`);
   await page.getByLabel("Route", { exact: true }).fill("orders");
+  await page.locator("input[name=aggregate_id]").fill(markup);
   await Promise.all([page.waitForEvent("load"), page.getByRole("button", { name: "Filter" }).click()]);
   await checkAccessibility(page);
   await confirm(page, "Discard matching", "Discard 2,098 events");
   await see(page, "2,098 events discarded");
   await follow(page, "Audit log");
   for (const column of ["Action", "Actor", "Reason"]) await see(page, markup, `td[data-label=${column}]`);
+  await see(page, "error_pattern: (hidden)", "td[data-label=Action]");
 }
 
 /** @returns {Promise<void>} */
@@ -271,6 +283,7 @@ async function main() {
   });
   const context = await browser.newContext();
   context.setDefaultTimeout(TIMEOUT_MS);
+  await context.addInitScript(DEFINE_REFRESH_NOW);
   /** @type {string[]} */
   const problems = [];
   context.on("weberror", (error) => problems.push(error.error().message));
