@@ -52,7 +52,7 @@ const SECTIONS: &[Section] = &[
     Section::table(
         "traces",
         "Span export to an [OpenTelemetry collector](../operations/monitoring.md#traces) (feature `traces`) over \
-         OTLP/HTTP. Disabled unless `endpoint` is set.",
+         OTLP/HTTP. Disabled unless `endpoint` or an `OTEL_*` variable names a collector.",
     ),
     Section::list(
         "route",
