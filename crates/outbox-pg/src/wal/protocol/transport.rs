@@ -136,7 +136,7 @@ fn trusted_roots(mode: PgSslMode, credentials: &Credentials) -> Result<RootCertS
     // As in libpq, a CA file replaces the system trust store.
     let certificates = match credentials.pem.roots().map_err(tls_error)? {
         Some(certificates) => certificates,
-        None => rustls_native_certs::load_native_certs().certs,
+        None => outbox_tls::system_certificates(),
     };
     roots.add_parsable_certificates(certificates);
     Ok(roots)
