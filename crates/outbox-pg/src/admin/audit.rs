@@ -44,13 +44,9 @@ pub async fn list(
 ) -> Result<Vec<Entry>, QueryError> {
     let query = statement::query(AssertSqlSafe(schema.sql(include_str!("sql/audit_list.sql"))))
         .bind(before.unwrap_or(i64::MAX))
-        .bind(i64::from(limit))
-        .try_map(|row| Entry::from_row(&row));
-
-    let mut tx = session::begin_query(conn).await?;
-    let entries = query.fetch_all(&mut *tx).await?;
-    tx.commit().await?;
-    Ok(entries)
+        .bind(i64::from(limit));
+    let rows = session::fetch_rows(conn, query).await?;
+    Ok(rows.iter().map(Entry::from_row).collect::<sqlx::Result<_>>()?)
 }
 
 impl Entry {

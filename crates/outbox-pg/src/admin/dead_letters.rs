@@ -124,10 +124,7 @@ pub async fn reasons(
     limit: u32,
 ) -> Result<(Vec<Reason>, Count), QueryError> {
     let query = grouping_query(schema, include_str!("sql/dead_letters_reasons.sql"), selector, limit.max(1))?;
-
-    let mut tx = session::begin_query(conn).await?;
-    let rows = query.fetch_all(&mut *tx).await?;
-    tx.commit().await?;
+    let rows = session::fetch_rows(conn, query).await?;
 
     let groups = rows.iter().map(Reason::from_row).collect::<Result<_, _>>()?;
     let total = match rows.first() {
@@ -191,11 +188,7 @@ pub async fn show(
 ) -> Result<Vec<(DeadLetter, Body)>, QueryError> {
     let sql = schema.sql(include_str!("sql/dead_letters_show.sql"));
     let query = statement::query(AssertSqlSafe(sql)).bind(event_id.as_uuid());
-
-    let mut tx = session::begin_query(conn).await?;
-    let rows: Vec<PgRow> = query.fetch_all(&mut *tx).await?;
-    tx.commit().await?;
-
+    let rows = session::fetch_rows(conn, query).await?;
     Ok(rows.iter().map(|row| Ok((DeadLetter::from_row(row)?, Body::from_row(row)?))).collect::<sqlx::Result<_>>()?)
 }
 

@@ -174,13 +174,9 @@ pub(super) async fn active_routes(conn: &mut PgConnection, schema: &SchemaName) 
 /// Returns the database error.
 pub async fn backlog(conn: &mut PgConnection, schema: &SchemaName) -> Result<Vec<Backlog>, QueryError> {
     let query = statement::query(AssertSqlSafe(schema.sql(include_str!("sql/routes_backlog.sql"))))
-        .bind(COUNT_LIMIT.cast_signed())
-        .try_map(|row| Backlog::from_row(&row));
-
-    let mut tx = session::begin_query(conn).await?;
-    let groups = query.fetch_all(&mut *tx).await?;
-    tx.commit().await?;
-    Ok(groups)
+        .bind(COUNT_LIMIT.cast_signed());
+    let rows = session::fetch_rows(conn, query).await?;
+    Ok(rows.iter().map(Backlog::from_row).collect::<sqlx::Result<_>>()?)
 }
 
 /// Like [`backlog`], but adds an estimate of the events between the oldest and the newest, from a sample of the whole

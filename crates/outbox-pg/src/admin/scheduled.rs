@@ -50,9 +50,7 @@ pub async fn list(
     arguments.add(selector.due_before.map(micros)).map_err(sqlx::Error::Encode)?;
     let sql = Selector::sql(schema, include_str!("sql/scheduled_list.sql"));
 
-    let mut tx = session::begin_query(conn).await?;
-    let rows = statement::query_with(AssertSqlSafe(sql), arguments).fetch_all(&mut *tx).await?;
-    tx.commit().await?;
+    let rows = session::fetch_rows(conn, statement::query_with(AssertSqlSafe(sql), arguments)).await?;
     Ok(rows.iter().map(Scheduled::from_row).collect::<sqlx::Result<_>>()?)
 }
 

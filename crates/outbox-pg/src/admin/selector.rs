@@ -185,11 +185,7 @@ impl Selector {
         limit: u32,
     ) -> Result<Vec<PgRow>, sqlx::Error> {
         let query = statement::query_with(AssertSqlSafe(Self::sql(schema, template)), self.arguments(after, limit)?);
-
-        let mut tx = session::begin_query(conn).await?;
-        let rows = query.fetch_all(&mut *tx).await?;
-        tx.commit().await?;
-        Ok(rows)
+        session::fetch_rows(conn, query).await
     }
 
     /// Substitutes the schema name and the conditions into a statement that takes [`arguments`](Self::arguments).

@@ -6,8 +6,6 @@
 //! If a stream or topic has been recreated, the gap is all the rest of the former one, and its end is unknown. Such a
 //! gap is written as an empty range, whose `until` equals its `from`.
 
-use std::time::{Duration, SystemTime};
-
 use sqlx::postgres::PgRow;
 use sqlx::{AssertSqlSafe, Executor as _, FromRow, PgConnection, Row as _};
 
@@ -15,7 +13,7 @@ use super::gap::Gap;
 use super::marks::{Jump, JumpKind, SubscriptionKey};
 use super::position_text::{parse_position, to_array_literal};
 use crate::SchemaName;
-use crate::admin::operator::Operator;
+use crate::admin::operator::{Operator, system_time};
 use crate::db::{session, statement};
 
 /// Adds the range that `jump` skips to its partition's gap, and to the table `audit`.
@@ -94,12 +92,7 @@ impl FromRow<'_, PgRow> for GapRow {
             from: parse_position(row.try_get(2)?)?,
             until: parse_position(row.try_get(3)?)?,
             is_certain: row.try_get(4)?,
-            found_at: time_from_epoch_micros(row.try_get(5)?),
+            found_at: system_time(row.try_get(5)?),
         }))
     }
-}
-
-fn time_from_epoch_micros(micros: i64) -> SystemTime {
-    // No gap was found before 1970, so `unsigned_abs` only changes the type.
-    SystemTime::UNIX_EPOCH + Duration::from_micros(micros.unsigned_abs())
 }

@@ -23,7 +23,7 @@ pub(crate) use self::begin::Begin;
 pub(crate) use self::checkout::Session;
 pub(crate) use self::error::CallError;
 pub(crate) use self::pool::Pool;
-pub(crate) use self::query::{begin_query, fetch_all, fetch_one};
+pub(crate) use self::query::{begin_query, fetch_all, fetch_one, fetch_rows};
 use crate::db::allowance::CallKind;
 use crate::db::deadline::{self, TimedOut};
 

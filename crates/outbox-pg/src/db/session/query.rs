@@ -32,8 +32,11 @@ pub(crate) async fn fetch_one<T: for<'r> FromRow<'r, PgRow>>(
     fetch_all(conn, query).await?.pop().ok_or(sqlx::Error::RowNotFound)
 }
 
-/// Boxed, so that it is compiled once and not for each caller and type of row.
-fn fetch_rows<'a, 'q: 'a>(conn: &'a mut PgConnection, query: Query<'q>) -> BoxFuture<'a, sqlx::Result<Vec<PgRow>>> {
+/// Like [`fetch_all`], without decoding. Boxed, so that it is compiled once and not for each caller and type of row.
+pub(crate) fn fetch_rows<'a, 'q: 'a>(
+    conn: &'a mut PgConnection,
+    query: Query<'q>,
+) -> BoxFuture<'a, sqlx::Result<Vec<PgRow>>> {
     Box::pin(async move {
         let mut transaction = begin_query(conn).await?;
         let rows = query.fetch_all(&mut *transaction).await?;
