@@ -22,14 +22,9 @@ pub(crate) struct AwsCredentials {
 }
 
 impl AwsCredentials {
-    pub(crate) const fn new() -> Self {
-        Self { region: None }
-    }
-
-    /// Sets the region for STS requests, unless the environment or the profile has one.
-    pub(crate) fn with_region(mut self, region: Option<&str>) -> Self {
-        self.region = region.map(|name| Region::new(name.to_owned()));
-        self
+    /// `region` is for STS requests, unless the environment or the profile has one.
+    pub(crate) fn new(region: Option<&str>) -> Self {
+        Self { region: region.map(|name| Region::new(name.to_owned())) }
     }
 
     async fn load(&self) -> Result<Credentials, CredentialsError> {
@@ -84,7 +79,7 @@ pub(crate) fn with_default_region(mut config: outbox_sqs::SqsConfig) -> outbox_s
 pub(crate) fn sqs_publisher(
     config: outbox_sqs::SqsConfig,
 ) -> Result<outbox_sqs::SqsPublisher, crate::Errors<crate::ConfigError>> {
-    let chain = AwsCredentials::new().with_region(config.signing_region());
+    let chain = AwsCredentials::new(config.signing_region());
     match config.access_key_id {
         Some(_) => outbox_sqs::SqsPublisher::connect(config),
         None => outbox_sqs::SqsPublisher::connect_with(config, chain),
@@ -96,28 +91,17 @@ pub(crate) fn sqs_publisher(
 pub(crate) fn sns_publisher(
     config: outbox_sns::SnsConfig,
 ) -> Result<outbox_sns::SnsPublisher, crate::Errors<crate::ConfigError>> {
-    let chain = AwsCredentials::new().with_region(config.signing_region());
+    let chain = AwsCredentials::new(config.signing_region());
     match config.access_key_id {
         Some(_) => outbox_sns::SnsPublisher::connect(config),
         None => outbox_sns::SnsPublisher::connect_with(config, chain),
     }
 }
 
+/// Loads the credentials with which a Kafka client logs in to Amazon MSK.
 #[cfg(feature = "kafka")]
-type MskCredentials = futures_util::future::BoxFuture<'static, krafka::Result<krafka::auth::AwsMskIamCredentials>>;
-
-/// Returns the function from which a Kafka client gets its credentials for a region.
-#[cfg(feature = "kafka")]
-pub(super) fn msk(config: &outbox_kafka::KafkaConfig) -> impl Fn(String) -> MskCredentials + use<> {
-    let chain = std::sync::Arc::new(AwsCredentials::new().with_region(config.aws_region.as_deref()));
-    move |region| {
-        let chain = std::sync::Arc::clone(&chain);
-        Box::pin(async move { msk_credentials(&chain, region).await })
-    }
-}
-
-#[cfg(feature = "kafka")]
-async fn msk_credentials(chain: &AwsCredentials, region: String) -> krafka::Result<krafka::auth::AwsMskIamCredentials> {
+pub(super) async fn msk_credentials(region: String) -> krafka::Result<krafka::auth::AwsMskIamCredentials> {
+    let chain = AwsCredentials::new(Some(region.as_str()));
     let found = chain.provide_credentials().await.map_err(|error| {
         let missing = outbox_core::PublishError::new(outbox_core::ErrorKind::Misconfigured, "no AWS credentials");
         krafka::KrafkaError::auth(missing.with_source(error).report())

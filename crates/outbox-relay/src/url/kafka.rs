@@ -8,10 +8,7 @@ use outbox_kafka::{KafkaSubscriber, KafkaSubscriberConfig};
 pub(crate) fn publisher(config: KafkaConfig) -> Result<KafkaPublisher, Errors<ConfigError>> {
     match config.sasl {
         #[cfg(feature = "kafka")]
-        SaslMechanism::AwsMskIam => {
-            let credentials = super::aws::msk(&config);
-            KafkaPublisher::connect_with(config, credentials)
-        }
+        SaslMechanism::AwsMskIam => KafkaPublisher::connect_with(config, super::aws::msk_credentials),
         #[cfg(not(feature = "kafka"))]
         SaslMechanism::AwsMskIam => Err(vec![msk_iam_not_compiled_in()].into()),
         _ => KafkaPublisher::connect(config),
@@ -22,10 +19,7 @@ pub(crate) fn publisher(config: KafkaConfig) -> Result<KafkaPublisher, Errors<Co
 pub(super) fn subscriber(config: KafkaSubscriberConfig) -> Result<KafkaSubscriber, ConfigError> {
     match config.connection.sasl {
         #[cfg(feature = "kafka")]
-        SaslMechanism::AwsMskIam => {
-            let credentials = super::aws::msk(&config.connection);
-            KafkaSubscriber::connect_with(config, credentials)
-        }
+        SaslMechanism::AwsMskIam => KafkaSubscriber::connect_with(config, super::aws::msk_credentials),
         #[cfg(not(feature = "kafka"))]
         SaslMechanism::AwsMskIam => Err(msk_iam_not_compiled_in()),
         _ => KafkaSubscriber::connect(config),

@@ -125,7 +125,7 @@ fn sqs(mut options: BrokerOptions, format: Format) -> parse::Result<Box<dyn Subs
     config.queue = super::aws::with_default_region(options.into_config()?);
     config.queue.format = format;
 
-    let chain = super::aws::AwsCredentials::new().with_region(config.queue.signing_region());
+    let chain = super::aws::AwsCredentials::new(config.queue.signing_region());
     let subscriber = match config.queue.access_key_id {
         Some(_) => outbox_sqs::SqsSubscriber::connect(config)?,
         None => outbox_sqs::SqsSubscriber::connect_with(config, chain)?,

@@ -1,7 +1,6 @@
 //! Signs authentication tokens for Amazon RDS and Aurora.
 
 use std::error::Error;
-use std::sync::Arc;
 use std::time::{Duration, SystemTime};
 
 use aws_credential_types::Credentials;
@@ -23,13 +22,13 @@ pub(crate) fn rds_iam(region: &str) -> Result<PasswordSource, &'static str> {
         return Err("must be an AWS Region, such as `eu-west-1`");
     }
 
-    let chain = Arc::new(AwsCredentials::new().with_region(Some(region)));
     let region = region.to_owned();
-    let source = PasswordSource::new(move |login: Login| fetch(Arc::clone(&chain), region.clone(), login));
+    let source = PasswordSource::new(move |login: Login| fetch(region.clone(), login));
     Ok(source.with_name("database.rds_iam_region"))
 }
 
-async fn fetch(chain: Arc<AwsCredentials>, region: String, login: Login) -> Result<String, String> {
+async fn fetch(region: String, login: Login) -> Result<String, String> {
+    let chain = AwsCredentials::new(Some(region.as_str()));
     let credentials =
         chain.provide_credentials().await.map_err(|error| format!("no AWS credentials: {}", with_causes(&error)))?;
 
