@@ -45,25 +45,9 @@ pub(super) fn read_consumer_table(
         source_paths.push(KeyPath::of_source(index, 0));
     }
 
-    let consumer = read_consumer(lookup, &path, &source_paths, problems)?;
-
-    let section = Section::at(lookup, path);
-    let schema = section.text("schema").unwrap_or_else(|| format!("{SCHEMA_PREFIX}{}", consumer.name));
-    check_schema_prefix(&section, &schema, problems);
-    let schema = section.ok_or_report("schema", SchemaName::new(schema), problems)?;
-    Some((consumer, schema))
-}
-
-/// Reads everything but the schema. Returns `None` if the name or a source is unusable.
-fn read_consumer(
-    lookup: &Lookup<'_>,
-    path: &KeyPath,
-    source_paths: &[KeyPath],
-    problems: &mut Vec<InvalidInput>,
-) -> Option<Consumer> {
     let section = Section::at(lookup, path.clone());
     let name = read_name(&section, problems);
-    let sources = read_sources(lookup, source_paths, problems);
+    let sources = read_sources(lookup, &source_paths, problems);
     let max_backlog = section.number("max_backlog").unwrap_or(DEFAULT_MAX_BACKLOG);
     let inbox_retention = match section.value("inbox_retention") {
         Some(Value::OptionalDuration(retention)) => retention,
@@ -78,7 +62,12 @@ fn read_consumer(
         }
     }
 
-    Some(Consumer { path: path.clone(), name: name?, sources: sources?, max_backlog, inbox_retention })
+    let consumer = Consumer { path, name: name?, sources: sources?, max_backlog, inbox_retention };
+
+    let schema = section.text("schema").unwrap_or_else(|| format!("{SCHEMA_PREFIX}{}", consumer.name));
+    check_schema_prefix(&section, &schema, problems);
+    let schema = section.ok_or_report("schema", SchemaName::new(schema), problems)?;
+    Some((consumer, schema))
 }
 
 fn read_name(section: &Section<'_>, problems: &mut Vec<InvalidInput>) -> Option<String> {

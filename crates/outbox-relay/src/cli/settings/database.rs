@@ -71,10 +71,6 @@ impl DatabaseSection {
         }
     }
 
-    pub(super) const fn schema(&self) -> &SchemaName {
-        &self.config_or_placeholder().schema
-    }
-
     /// How the relay logs in, if `database.url` is set.
     pub(super) const fn login(&self) -> Option<&PgConfig> {
         match self {
@@ -84,7 +80,7 @@ impl DatabaseSection {
     }
 
     pub(super) fn into_database(self, operator_login: Option<Arc<PgConfig>>) -> Database {
-        let schema = self.schema().clone();
+        let schema = self.config_or_placeholder().schema.clone();
         match self {
             Self::Configured(pg) => Database { schema, pg: Some(pg), operator_login },
             Self::Placeholder(_) => Database { schema, pg: None, operator_login },

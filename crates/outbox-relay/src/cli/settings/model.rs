@@ -16,7 +16,6 @@ use outbox_pg::{Partition, PgConfig};
 use super::database::DatabaseSection;
 use super::keys::Value;
 use super::lookup::Lookup;
-use super::outbox_list::TopLevelOutbox;
 use super::route_list::RouteList;
 use super::section::Section;
 use super::{Admin, History, Log, LogFormat, Needs, Settings, Wakeup, format_duration};
@@ -40,14 +39,14 @@ pub(super) fn build(
     };
 
     let tenant_discovery = outboxes::read(lookup, database_section.config_or_placeholder(), &mut problems);
-    let schema = database_section.schema();
-    let top_level = TopLevelOutbox::read(lookup, top_level_routes, schema, tenant_discovery.as_ref(), &mut problems);
-
     let process = ProcessSections::read(lookup, database_section.login(), &mut problems);
     let history = read_history(lookup, &mut problems);
     let top_level_database = database_section.into_database(process.operator_login(lookup));
 
-    let top_level = top_level.into_outbox(top_level_database.clone(), history);
+    let routes = top_level_routes.valid;
+    let has_tenants = tenant_discovery.is_some();
+    let top_level =
+        outbox_list::read_top_level(lookup, routes, top_level_database.clone(), history, has_tenants, &mut problems);
     let served_outboxes = outbox_list::read(lookup, top_level, needs, &mut problems);
     let dead_letter_retention = read_retention(&Section::new(lookup, "dead_letters"), &mut problems);
 

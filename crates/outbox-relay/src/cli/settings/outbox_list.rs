@@ -4,14 +4,11 @@
 //!
 //! Each function adds its errors to `problems` and returns what it can, so that one run reports all errors.
 
-use outbox_pg::SchemaName;
-use outbox_pg::queues::Queue;
-
 use super::layout::Layout;
 use super::lookup::Lookup;
 use super::route_list::RouteList;
 use super::section::Section;
-use super::{Database, History, Needs, Outbox, OutboxKind, RouteSettings, TenantDiscovery};
+use super::{Database, History, Needs, Outbox, OutboxKind, RouteSettings};
 use super::{broker_table, combination, consumer, queues};
 use crate::admin::failure::problem::InvalidInput;
 
@@ -39,37 +36,24 @@ pub(super) fn read(
     with_queues
 }
 
-/// The parts of the top-level outbox that follow from its routes.
-pub(super) struct TopLevelOutbox {
-    kind: OutboxKind,
+/// Reads the top-level outbox. If the configuration has tenants, it is only the template that they share.
+pub(super) fn read_top_level(
+    lookup: &Lookup<'_>,
     routes: Vec<RouteSettings>,
-    queues: Vec<Queue>,
-}
+    database: Database,
+    history: Option<History>,
+    has_tenants: bool,
+    problems: &mut Vec<InvalidInput>,
+) -> Outbox {
+    let queues = if has_tenants {
+        queues::refuse_with_outboxes(lookup, &routes, problems);
+        Vec::new()
+    } else {
+        queues::read(lookup, &routes, &database.schema, problems)
+    };
 
-impl TopLevelOutbox {
-    /// `tenants` is the `[outboxes]` section. With it, this outbox is only a template, which every tenant uses.
-    pub(super) fn read(
-        lookup: &Lookup<'_>,
-        routes: RouteList,
-        schema: &SchemaName,
-        tenants: Option<&TenantDiscovery>,
-        problems: &mut Vec<InvalidInput>,
-    ) -> Self {
-        let own_queues = if tenants.is_some() {
-            queues::refuse_with_outboxes(lookup, &routes.valid, problems);
-            Vec::new()
-        } else {
-            queues::read(lookup, &routes.valid, schema, problems)
-        };
-
-        let kind = if tenants.is_some() { OutboxKind::Tenant } else { OutboxKind::Main };
-        Self { kind, routes: routes.valid, queues: own_queues }
-    }
-
-    pub(super) fn into_outbox(self, database: Database, history: Option<History>) -> Outbox {
-        let name = database.schema.as_str().to_owned();
-        Outbox { name, kind: self.kind, database, routes: self.routes, queues: self.queues, history }
-    }
+    let kind = if has_tenants { OutboxKind::Tenant } else { OutboxKind::Main };
+    Outbox { name: database.schema.as_str().to_owned(), kind, database, routes, queues, history }
 }
 
 /// Reads one `[[consumer]]`, which shares the database and the history setting of `top_level`. Returns `None` if it is
