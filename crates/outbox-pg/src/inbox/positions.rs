@@ -72,7 +72,6 @@ impl Positions {
 
         if !revision.marks.is_empty() {
             self.write_marks(&mut tx, subscription, &revision.marks).await?;
-            self.write_log_identities(&mut tx, &revision.marks).await?;
         }
 
         for jump in &revision.jumps {
@@ -108,16 +107,7 @@ impl Positions {
             .bind(column(marks, |mark| mark.subscription.as_str()))
             .bind(column(marks, |mark| to_array_literal(mark.stored_until)))
             .bind(column(marks, |mark| mark.server.as_str()))
-            .bind(column(marks, |mark| mark.missing_until.map(to_array_literal)));
-        tx.execute(query).await?;
-        Ok(())
-    }
-
-    async fn write_log_identities(&self, tx: &mut PgConnection, marks: &[Mark]) -> sqlx::Result<()> {
-        let query = self
-            .query(include_str!("sql/positions_write_logs.sql"))
-            .bind(column(marks, |mark| mark.subscription.as_str()))
-            .bind(column(marks, |mark| mark.partition.as_str()))
+            .bind(column(marks, |mark| mark.missing_until.map(to_array_literal)))
             .bind(column(marks, |mark| mark.log.as_deref()));
         tx.execute(query).await?;
         Ok(())
