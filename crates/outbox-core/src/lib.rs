@@ -114,6 +114,7 @@ mod subscriber;
 mod template;
 mod timestamp;
 mod topic;
+mod topic_escape;
 pub mod units;
 mod unknown_aggregate;
 pub mod unstable;

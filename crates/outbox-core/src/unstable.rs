@@ -9,4 +9,5 @@ pub use crate::percent::{has_slash_in_login, runs_into_option};
 pub use crate::publisher::publish_first_of_each_aggregate;
 pub use crate::receivers::{Cached, Presence, Receivers};
 pub use crate::template::{TemplateSample, find_placeholder, mark_route_headers, route_headers, template_samples};
+pub use crate::topic_escape::push_escaped;
 pub use crate::unknown_aggregate::{ANY_AGGREGATE, INVALID_NAME, UNDECODABLE, has_unknown_aggregate};

@@ -5,8 +5,7 @@
 //! only if it could be mistaken for an escape sequence, so `order_placed` is unchanged and distinct values yield
 //! distinct tokens. See <https://kafka.apache.org/documentation/#topicconfigs>.
 
-use std::fmt::Write as _;
-
+use outbox_core::unstable::push_escaped;
 use outbox_core::wire::Format;
 use outbox_core::{Envelope, PublishError, TopicSyntax, TopicTemplate};
 
@@ -62,33 +61,8 @@ fn push_as_debezium(topic: &mut String, value: &str) {
     }
 }
 
-/// Appends the value with the escape sequences that the module's documentation describes.
-fn push_escaped(topic: &mut String, value: &str) {
-    for (at, c) in value.char_indices() {
-        let needs_escape = match c {
-            '.' => true,
-            '_' => may_begin_an_escape(&value[at + 1..]),
-            _ => !is_legal(c),
-        };
-        if !needs_escape {
-            topic.push(c);
-            continue;
-        }
-
-        for byte in c.encode_utf8(&mut [0; 4]).bytes() {
-            let _ = write!(topic, "_{byte:02X}"); // writing to a String cannot fail
-        }
-    }
-}
-
 fn is_legal(c: char) -> bool {
     c.is_ascii_alphanumeric() || matches!(c, '.' | '_' | '-')
-}
-
-/// Whether the text after an `_` could be parsed as the digits of an escape sequence. The end of the value counts as a
-/// match, because any text may follow it.
-fn may_begin_an_escape(rest: &str) -> bool {
-    rest.bytes().take(2).all(|byte| matches!(byte, b'0'..=b'9' | b'A'..=b'F'))
 }
 
 #[cfg(test)]

@@ -6,9 +6,8 @@
 //! or add the FIFO suffix. A placeholder with the `:tokens` modifier, such as `{event_type:tokens}`, turns the dots in
 //! its value into `-` instead.
 
-use std::fmt::Write as _;
-
 use outbox_aws::error::rejected;
+use outbox_core::unstable::push_escaped;
 use outbox_core::{Envelope, PublishError, TopicSyntax, TopicTemplate};
 
 /// SNS requires the name of a FIFO topic to end with this suffix.
@@ -120,24 +119,6 @@ fn without_fifo_suffix(name: &str) -> &str {
 
 const fn is_legal(c: char) -> bool {
     c.is_ascii_alphanumeric() || matches!(c, '_' | '-')
-}
-
-/// Appends event data to a name, escaped as the module's documentation describes.
-fn push_escaped(name: &mut String, value: &str) {
-    for (at, byte) in value.bytes().enumerate() {
-        if is_legal(char::from(byte)) && !resembles_escape(&value.as_bytes()[at..]) {
-            name.push(char::from(byte));
-        } else {
-            let _ = write!(name, "_{byte:02X}"); // writing to a String cannot fail
-        }
-    }
-}
-
-/// Whether the rest of a value starts with `_` and two uppercase hexadecimal digits. Any text may follow the value, so
-/// its end counts as a digit.
-fn resembles_escape(rest: &[u8]) -> bool {
-    let Some(following) = rest.strip_prefix(b"_") else { return false };
-    following.iter().take(2).all(|digit| matches!(digit, b'0'..=b'9' | b'A'..=b'F'))
 }
 
 #[cfg(test)]
