@@ -15,6 +15,7 @@ use aws_smithy_runtime_api::client::orchestrator::HttpResponse;
 use aws_smithy_runtime_api::client::result::SdkError;
 use aws_smithy_types::error::metadata::ProvideErrorMetadata;
 use hyper_util::client::legacy::Error as HttpClientError;
+use outbox_core::unstable::causes;
 use outbox_core::{ErrorKind, PublishError};
 use thiserror::Error;
 use tokio::time::timeout;
@@ -328,16 +329,11 @@ pub fn fault_of<E: ProvideErrorMetadata>(error: &SdkError<E, HttpResponse>) -> F
 /// Whether the HTTP client failed to connect and therefore sent nothing. Only hyper's connect error proves this; after
 /// any other error, the request may have been sent.
 fn never_connected(error: &(dyn StdError + 'static)) -> bool {
-    chain(error).filter_map(|error| error.downcast_ref::<HttpClientError>()).any(HttpClientError::is_connect)
+    causes(error).filter_map(|error| error.downcast_ref::<HttpClientError>()).any(HttpClientError::is_connect)
 }
 
 fn lacks_credentials(error: &(dyn StdError + 'static)) -> bool {
-    chain(error).any(|cause| cause.is::<CredentialsError>())
-}
-
-/// Iterates over an error and its causes.
-pub fn chain<'a>(error: &'a (dyn StdError + 'static)) -> impl Iterator<Item = &'a (dyn StdError + 'static)> {
-    outbox_core::unstable::causes(error)
+    causes(error).any(|cause| cause.is::<CredentialsError>())
 }
 
 /// The underlying cause of an SDK error. Unlike the SDK error, it does not hold the response headers and body.

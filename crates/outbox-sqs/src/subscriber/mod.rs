@@ -23,7 +23,8 @@ use aws_sdk_sqs::types::{
     MessageSystemAttributeName, QueueAttributeName,
 };
 use outbox_aws::batch::build_entries;
-use outbox_aws::error::{Fault, chain, fault_of, server_message};
+use outbox_aws::error::{Fault, fault_of, server_message};
+use outbox_core::unstable::causes;
 use outbox_core::{
     BrokerObject, ConfigError, Decoding, Delivery, Errors, Progress, Provision, ProvisionError, SubscribeError,
     Subscriber,
@@ -324,7 +325,7 @@ where
 
     // Add the cause only if nothing was sent; an error from parsing a response could quote a payload.
     let nothing_was_sent = matches!(fault_of(error), Fault::NotConnected | Fault::NoCredentials);
-    if nothing_was_sent && let Some(cause) = chain(error).last() {
+    if nothing_was_sent && let Some(cause) = causes(error).last() {
         return SubscribeError::new(format!("{detail}: {cause}"));
     }
     SubscribeError::new(detail)
