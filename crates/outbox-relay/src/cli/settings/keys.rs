@@ -14,12 +14,6 @@ use outbox_core::{Pattern, SecretSource};
 use crate::RouteConfig;
 use crate::admin::failure::problem::list;
 
-/// Keys that do not exist, but get a specific error instead of "unknown key". Each has its message.
-const RESERVED_KEYS: &[(&str, &str)] = &[
-    ("route.unroutable", "remove the key; `[route.rabbitmq]` has `on_unroutable`"),
-    ("route.unroutable_after", "remove the key; `[route.rabbitmq]` has `on_unroutable`"),
-];
-
 /// The definition of a configuration key.
 #[derive(Debug)]
 pub(crate) struct Key {
@@ -237,18 +231,6 @@ impl Value {
             Self::Address(_) | Self::OptionalDuration(_) | Self::Patterns(_) => return None,
         })
     }
-}
-
-/// The error for a path at or below a reserved key.
-pub(crate) fn reserved_key_error(path: &str) -> Option<&'static str> {
-    for &(reserved, problem) in RESERVED_KEYS {
-        if let Some(rest) = path.strip_prefix(reserved)
-            && (rest.is_empty() || rest.starts_with('.'))
-        {
-            return Some(problem);
-        }
-    }
-    None
 }
 
 /// Parses a JSON object whose members are all strings.

@@ -8,7 +8,7 @@ use std::collections::BTreeMap;
 
 use super::key_groups::{QUEUE_KEY, REPLACEABLE_KEYS};
 use super::key_table::KEYS;
-use super::keys::{Key, Place, reserved_key_error};
+use super::keys::{Key, Place};
 use super::path::KeyPath;
 use super::source_keys;
 use super::table::{Broker, Support};
@@ -78,7 +78,7 @@ impl Registry {
         let path = format!("route.{name}");
         // `queue` is a key only in a destination, and a custom publisher's table may have that name too.
         let is_key = self.has_key(&path) && name != QUEUE_KEY;
-        matches!(name, "match" | "destination") || is_key || reserved_key_error(&path).is_some()
+        matches!(name, "match" | "destination") || is_key
     }
 
     /// The broker that `route.<broker>` or a path below it names, even if there is no such broker.

@@ -6,7 +6,7 @@
 
 use std::collections::BTreeMap;
 
-use super::keys::{Key, Kind, Value, reserved_key_error};
+use super::keys::{Key, Kind, Value};
 use super::merged::{BrokerTable, MergedValues};
 use super::path::KeyPath;
 use super::raw::{Raw, RawEntry};
@@ -44,10 +44,6 @@ pub(crate) fn resolve(merged: &MergedValues) -> (ParsedValues, Vec<InvalidInput>
         }
         if refused_tables.iter().any(|table| table.contains(path)) {
             continue; // already reported for the whole table
-        }
-        if let Some(problem) = reserved_key_error(&path.key) {
-            problems.push(InvalidInput::new(path.to_string(), problem).at(&entry.origin));
-            continue;
         }
 
         match parse_entry(&merged.registry, path, entry) {

@@ -216,7 +216,7 @@ fn invalid_retention_and_route_options_are_explained() {
         assert_eq!(found.len(), 1, "{found:?}");
         assert!(found[0].starts_with(&format!("{key} (outbox.toml:")) && found[0].contains(sentence), "{found:?}");
     };
-    in_route("unroutable = 'dead-letter'", "route[0].unroutable", "remove the key");
+    in_route("unroutable = 'dead-letter'", "route[0].unroutable", "unknown key");
     in_route("format = 'avro'", "route[0].format", "`avro` is not one of `plain`, `cloudevents`");
     in_route("format = 'cloudevents'", "route[0].format", "stdout supports only `plain`");
     in_route("cloudevents_source = '/x'", "route[0].cloudevents_source", "requires a CloudEvents format");
