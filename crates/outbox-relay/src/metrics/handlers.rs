@@ -44,7 +44,7 @@ pub fn render(consumer: &str, handlers: &[(TypeNames, Arc<Calls>)]) -> String {
     text.family(&CALLS);
     for ((aggregate_type, event_type), calls) in handlers {
         for (outcome, count) in calls.by_outcome() {
-            text.integer(&CALLS, &[consumer, aggregate_type, event_type, outcome], count.load(Relaxed));
+            text.value(&CALLS, &[consumer, aggregate_type, event_type, outcome], count.load(Relaxed));
         }
     }
 
@@ -56,7 +56,7 @@ pub fn render(consumer: &str, handlers: &[(TypeNames, Arc<Calls>)]) -> String {
     text.family(&FALLBACKS);
     for ((aggregate_type, event_type), calls) in handlers {
         for (reason, count) in Fallback::ALL.into_iter().zip(&calls.fallbacks) {
-            text.integer(&FALLBACKS, &[consumer, aggregate_type, event_type, reason.as_str()], count.load(Relaxed));
+            text.value(&FALLBACKS, &[consumer, aggregate_type, event_type, reason.as_str()], count.load(Relaxed));
         }
     }
 

@@ -4,8 +4,8 @@ use std::time::Duration;
 
 use super::families;
 use super::figures::Outside;
-use super::sections::{self, ALL_ROUTES, flag};
-use super::text::Text;
+use super::sections;
+use super::text::{ALL_ROUTES, Text};
 use crate::RouteHealth;
 
 /// The most outboxes that a metric or `/readyz` lists by name.
@@ -50,23 +50,23 @@ fn gauges(text: &mut Text, routes: &[RouteHealth]) {
 fn outboxes(text: &mut Text, figures: &OutboxFigures<'_>) {
     text.family(&families::OUTBOXES);
     for (state, count) in &figures.states {
-        text.integer(&families::OUTBOXES, &[ALL_ROUTES, state], *count as u64);
+        text.value(&families::OUTBOXES, &[ALL_ROUTES, state], count);
     }
 
     text.family(&families::NAMED_FAILING);
     for name in &figures.failing {
-        text.integer(&families::NAMED_FAILING, &[ALL_ROUTES, name], 1);
+        text.value(&families::NAMED_FAILING, &[ALL_ROUTES, name], 1);
     }
 
     text.family(&families::NAMED_OLDEST);
     for (name, age) in &figures.oldest {
-        text.float(&families::NAMED_OLDEST, &[ALL_ROUTES, name], age.as_secs_f64());
+        text.value(&families::NAMED_OLDEST, &[ALL_ROUTES, name], age.as_secs_f64());
     }
 
     let (in_use, idle) = figures.connections;
     text.family(&families::CONNECTIONS);
-    text.integer(&families::CONNECTIONS, &[ALL_ROUTES, "in_use"], in_use as u64);
-    text.integer(&families::CONNECTIONS, &[ALL_ROUTES, "idle"], idle as u64);
+    text.value(&families::CONNECTIONS, &[ALL_ROUTES, "in_use"], in_use);
+    text.value(&families::CONNECTIONS, &[ALL_ROUTES, "idle"], idle);
 
-    text.family_with_float(&families::DISCOVERY, ALL_ROUTES, Some(flag(figures.is_discovery_healthy)));
+    text.single(&families::DISCOVERY, Some(u8::from(figures.is_discovery_healthy)));
 }

@@ -14,16 +14,13 @@ use outbox_core::{ErrorKind, WakeCause};
 
 use super::families::{self, Family};
 use super::figures::{CaptureFigures, DatabaseFigures, RetentionFigures, SlotFigures};
-use super::text::Text;
+use super::text::{ALL_ROUTES, Text};
 #[cfg(feature = "postgres")]
 use crate::problems::{Code, Problem, groups::Group};
 use crate::telemetry::histogram::Histogram;
 use crate::telemetry::recorded::{ByKind, Recorded};
 use crate::telemetry::{DestinationFigures, DestinationState};
-use crate::{RelayHealth, RouteHealth};
-
-/// The `route` label of metrics that describe the whole outbox.
-pub(super) const ALL_ROUTES: &str = "*";
+use crate::{RelayHealth, RouteHealth, RouteStatus};
 
 /// The kinds of publish failure.
 const ERROR_KINDS: [&str; 6] = [
@@ -58,7 +55,7 @@ fn failures(text: &mut Text, routes: &[RouteHealth]) {
     for route in routes {
         for (event_type, kinds) in route.counters.recorded.failures() {
             for (kind, count) in kinds {
-                text.integer(&families::EVENTS_FAILED, &[route.name(), &event_type, kind], count);
+                text.value(&families::EVENTS_FAILED, &[route.name(), &event_type, kind], count);
             }
         }
     }
@@ -67,7 +64,7 @@ fn failures(text: &mut Text, routes: &[RouteHealth]) {
     text.family(&families::PUBLISH_FAILURES);
     for route in routes {
         for (kind, count) in with_zeros(route.counters.recorded.failures_by_kind(), &ERROR_KINDS) {
-            text.integer(&families::PUBLISH_FAILURES, &[route.name(), kind], count);
+            text.value(&families::PUBLISH_FAILURES, &[route.name(), kind], count);
         }
     }
 }
@@ -76,7 +73,7 @@ fn dead_letters_written(text: &mut Text, routes: &[RouteHealth]) {
     text.family(&families::DEAD_LETTERS_WRITTEN);
     for route in routes {
         for (kind, count) in with_zeros(route.counters.recorded.dead(), &DEAD_KINDS) {
-            text.integer(&families::DEAD_LETTERS_WRITTEN, &[route.name(), kind], count);
+            text.value(&families::DEAD_LETTERS_WRITTEN, &[route.name(), kind], count);
         }
     }
 }
@@ -95,8 +92,8 @@ fn late_events(text: &mut Text, routes: &[RouteHealth]) {
     text.family(&families::LATE_EVENTS);
     for route in routes {
         let counters = &route.counters;
-        text.integer(&families::LATE_EVENTS, &[route.name(), "look_back"], counters.late_look_back.load(Relaxed));
-        text.integer(&families::LATE_EVENTS, &[route.name(), "full_sweep"], counters.late_full_sweep.load(Relaxed));
+        text.value(&families::LATE_EVENTS, &[route.name(), "look_back"], counters.late_look_back.load(Relaxed));
+        text.value(&families::LATE_EVENTS, &[route.name(), "full_sweep"], counters.late_full_sweep.load(Relaxed));
     }
 }
 
@@ -106,7 +103,7 @@ fn wakeups(text: &mut Text, routes: &[RouteHealth]) {
         let counts = route.counters.recorded.wakeups();
         for cause in WakeCause::ALL.iter().map(|cause| cause.as_str()) {
             let count = counts.get(cause).copied().unwrap_or(0);
-            text.integer(&families::WAKEUPS, &[route.name(), cause], count);
+            text.value(&families::WAKEUPS, &[route.name(), cause], count);
         }
     }
 }
@@ -125,46 +122,46 @@ pub(super) fn destinations(text: &mut Text, routes: &[RouteHealth]) {
 
     text.family(&families::DESTINATION_ACKS);
     for (route, destination) in &destinations {
-        text.integer(&families::DESTINATION_ACKS, &[route, &destination.name], destination.acknowledged);
+        text.value(&families::DESTINATION_ACKS, &[route, &destination.name], destination.acknowledged);
     }
 
     text.family(&families::DESTINATION_ERRORS);
     for (route, destination) in &destinations {
         for (kind, count) in with_zeros(destination.errors.clone(), &ERROR_KINDS) {
-            text.integer(&families::DESTINATION_ERRORS, &[route, &destination.name, kind], count);
+            text.value(&families::DESTINATION_ERRORS, &[route, &destination.name, kind], count);
         }
     }
 
     text.family(&families::DESTINATION_UP);
     for (route, destination) in &destinations {
         if let Some(is_up) = destination.is_up {
-            text.integer(&families::DESTINATION_UP, &[route, &destination.name], is_up.into());
+            text.value(&families::DESTINATION_UP, &[route, &destination.name], u8::from(is_up));
         }
     }
 }
 
 /// Writes the values that were read from the database. An unknown value omits its family.
 pub(super) fn database(text: &mut Text, figures: &DatabaseFigures) {
-    text.family_with_float(&families::PENDING, ALL_ROUTES, figures.pending.map(number));
-    text.family_with_float(&families::PENDING_ESTIMATED, ALL_ROUTES, figures.pending_estimated.map(flag));
-    text.family_with_float(&families::OLDEST_PENDING, ALL_ROUTES, figures.oldest_pending_age.map(seconds));
-    text.family_with_float(&families::RETRIES_WAITING, ALL_ROUTES, figures.retries_waiting.map(number));
-    text.family_with_float(&families::DEAD_LETTERS_STORED, ALL_ROUTES, figures.dead_letters.map(number));
-    text.family_with_float(&families::BLOCKED, ALL_ROUTES, figures.blocked_aggregates.map(number));
-    text.family_with_float(&families::WRITER_AGE, ALL_ROUTES, figures.oldest_writer_age.map(seconds));
-    text.family_with_float(&families::XMIN_AGE, ALL_ROUTES, figures.oldest_xmin_age.map(number));
-    text.family_with_float(&families::DEAD_ROWS, ALL_ROUTES, figures.dead_rows.map(number));
+    text.single(&families::PENDING, figures.pending);
+    text.single(&families::PENDING_ESTIMATED, figures.pending_estimated.map(u8::from));
+    text.single(&families::OLDEST_PENDING, figures.oldest_pending_age.map(seconds));
+    text.single(&families::RETRIES_WAITING, figures.retries_waiting);
+    text.single(&families::DEAD_LETTERS_STORED, figures.dead_letters);
+    text.single(&families::BLOCKED, figures.blocked_aggregates);
+    text.single(&families::WRITER_AGE, figures.oldest_writer_age.map(seconds));
+    text.single(&families::XMIN_AGE, figures.oldest_xmin_age);
+    text.single(&families::DEAD_ROWS, figures.dead_rows);
 }
 
 /// Writes the current state of each route.
 pub(super) fn gauges(text: &mut Text, routes: &[RouteHealth]) {
-    float_per_route(text, &families::IN_FLIGHT, routes, |route| load(&route.gauges.in_flight));
-    float_per_route(text, &families::SPILLED_AGGREGATES, routes, |route| load(&route.gauges.spilled_aggregates));
+    integer_per_route(text, &families::IN_FLIGHT, routes, |route| &route.gauges.in_flight);
+    integer_per_route(text, &families::SPILLED_AGGREGATES, routes, |route| &route.gauges.spilled_aggregates);
     breakers(text, routes);
-    float_per_route(text, &families::PAUSED_TOPICS, routes, |route| load(&route.gauges.paused_topics));
-    float_per_route(text, &families::ROUTE_PAUSED, routes, |route| flag(route.status().paused));
-    float_per_route(text, &families::BUCKETS, routes, |route| number(route.status().buckets as u64));
-    float_per_route(text, &families::STANDBY, routes, |route| flag(route.status().standby.is_some()));
+    integer_per_route(text, &families::PAUSED_TOPICS, routes, |route| &route.gauges.paused_topics);
+    status_per_route(text, &families::ROUTE_PAUSED, routes, |status| status.paused.into());
+    status_per_route(text, &families::BUCKETS, routes, |status| status.buckets as u64);
+    status_per_route(text, &families::STANDBY, routes, |status| status.standby.is_some().into());
 }
 
 /// Writes the state of each route's circuit breaker: 0 if it is closed, 1 if half-open and 2 if open. A route is
@@ -175,7 +172,7 @@ fn breakers(text: &mut Text, routes: &[RouteHealth]) {
         let status = route.status();
         let delivers_events = status.owner;
         if delivers_events && status.destination != DestinationState::Unknown {
-            text.float(&families::BREAKER_STATE, &[route.name()], load(&route.gauges.breaker));
+            text.value(&families::BREAKER_STATE, &[route.name()], route.gauges.breaker.load(Relaxed));
         }
     }
 }
@@ -192,45 +189,45 @@ pub(super) fn unrouted(text: &mut Text, relay: &RelayHealth) {
         Some(event) => SystemTime::now().duration_since(event.created_at).unwrap_or_default(),
         None => Duration::ZERO,
     };
-    text.family_with_float(&families::UNROUTED, ALL_ROUTES, Some(seconds(age)));
+    text.single(&families::UNROUTED, Some(seconds(age)));
 }
 
 /// Writes whether the relay is listening for commit notifications, or nothing if it only polls.
 pub(super) fn listener(text: &mut Text, is_up: Option<bool>) {
-    text.family_with_float(&families::LISTENER, ALL_ROUTES, is_up.map(flag));
+    text.single(&families::LISTENER, is_up.map(u8::from));
 }
 
 /// Writes the figures of the job that deletes old history rows and dead letters, if it is enabled.
 pub(super) fn retention(text: &mut Text, figures: Option<RetentionFigures>) {
     let Some(retention) = figures else { return };
 
-    text.family_with_float(&families::RETENTION_AGE, ALL_ROUTES, Some(seconds(retention.age)));
+    text.single(&families::RETENTION_AGE, Some(seconds(retention.age)));
 
     // The label says in which state the deleted events were. Those in the history were "published".
     text.family(&families::RETENTION_REMOVED);
-    text.integer(&families::RETENTION_REMOVED, &[ALL_ROUTES, "published"], retention.published);
-    text.integer(&families::RETENTION_REMOVED, &[ALL_ROUTES, "dead"], retention.dead_letters);
+    text.value(&families::RETENTION_REMOVED, &[ALL_ROUTES, "published"], retention.published);
+    text.value(&families::RETENTION_REMOVED, &[ALL_ROUTES, "dead"], retention.dead_letters);
 }
 
 /// Writes the figures of change data capture from the write-ahead log, if this process is configured for it.
 pub(super) fn capture(text: &mut Text, figures: Option<CaptureFigures>) {
     let Some(capture) = figures else { return };
 
-    text.family_with_float(&families::CAPTURED, ALL_ROUTES, Some(number(capture.events)));
-    text.family_with_float(&families::CAPTURE_DEFECTS, ALL_ROUTES, Some(number(capture.defects)));
-    text.family_with_float(&families::CAPTURE_HALTED, ALL_ROUTES, Some(flag(capture.halted)));
-    text.family_with_float(&families::CLEANUP_DELETED, ALL_ROUTES, Some(number(capture.deleted_rows)));
-    text.family_with_float(&families::CLEANUP_FAILING, ALL_ROUTES, Some(flag(capture.cleanup_failing)));
+    text.single(&families::CAPTURED, Some(capture.events));
+    text.single(&families::CAPTURE_DEFECTS, Some(capture.defects));
+    text.single(&families::CAPTURE_HALTED, Some(u8::from(capture.halted)));
+    text.single(&families::CLEANUP_DELETED, Some(capture.deleted_rows));
+    text.single(&families::CLEANUP_FAILING, Some(u8::from(capture.cleanup_failing)));
 }
 
 /// Writes the state of the replication slot that capture reads, if there is one.
 pub(super) fn slot(text: &mut Text, figures: Option<SlotFigures>) {
     let Some(slot) = figures else { return };
 
-    text.family_with_float(&families::CAPTURE_LAG, ALL_ROUTES, slot.lag_bytes.map(number));
-    text.family_with_float(&families::WAL_RETAINED, ALL_ROUTES, slot.retained_bytes.map(number));
-    text.family_with_float(&families::WAL_SAFE, ALL_ROUTES, slot.safe_bytes.map(number));
-    text.family_with_float(&families::SLOT_ACTIVE, ALL_ROUTES, Some(flag(slot.active)));
+    text.single(&families::CAPTURE_LAG, slot.lag_bytes);
+    text.single(&families::WAL_RETAINED, slot.retained_bytes);
+    text.single(&families::WAL_SAFE, slot.safe_bytes);
+    text.single(&families::SLOT_ACTIVE, Some(u8::from(slot.active)));
 }
 
 pub(super) fn histograms(text: &mut Text, routes: &[RouteHealth]) {
@@ -246,7 +243,7 @@ pub(super) fn problems(text: &mut Text, problems: &[Problem]) {
     text.family(&families::PROBLEMS);
     for code in Code::ALL {
         let count = problems.iter().filter(|problem| problem.code == *code).count();
-        text.integer(&families::PROBLEMS, &[ALL_ROUTES, code.as_str(), code.severity().as_str()], count as u64);
+        text.value(&families::PROBLEMS, &[ALL_ROUTES, code.as_str(), code.severity().as_str()], count);
     }
 }
 
@@ -257,7 +254,7 @@ pub(super) fn affected_outboxes(text: &mut Text, groups: &[Group]) {
     for code in Code::ALL {
         let outboxes: HashSet<_> =
             groups.iter().filter(|group| group.problem.code == *code).flat_map(|group| &group.outboxes).collect();
-        text.integer(&families::AFFECTED_OUTBOXES, &[ALL_ROUTES, code.as_str()], outboxes.len() as u64);
+        text.value(&families::AFFECTED_OUTBOXES, &[ALL_ROUTES, code.as_str()], outboxes.len());
     }
 }
 
@@ -270,15 +267,15 @@ pub(super) fn integer_per_route(
 ) {
     text.family(family);
     for route in routes {
-        text.integer(family, &[route.name()], count_of(route).load(Relaxed));
+        text.value(family, &[route.name()], count_of(route).load(Relaxed));
     }
 }
 
-/// Writes a family with one floating-point sample for each route.
-fn float_per_route(text: &mut Text, family: &Family, routes: &[RouteHealth], value_of: fn(&RouteHealth) -> f64) {
+/// Writes a family with one sample for each route, which is taken from its status.
+fn status_per_route(text: &mut Text, family: &Family, routes: &[RouteHealth], value_of: fn(&RouteStatus) -> u64) {
     text.family(family);
     for route in routes {
-        text.float(family, &[route.name()], value_of(route));
+        text.value(family, &[route.name()], value_of(&route.status()));
     }
 }
 
@@ -295,20 +292,6 @@ fn histogram_per_route(
     }
 }
 
-fn load(gauge: &AtomicU64) -> f64 {
-    number(gauge.load(Relaxed))
-}
-
-/// Converts a count to a sample value. Precision is lost above 2^53.
-#[expect(clippy::cast_precision_loss, reason = "the format has floats only")]
-const fn number(count: u64) -> f64 {
-    count as f64
-}
-
 const fn seconds(duration: Duration) -> f64 {
     duration.as_secs_f64()
-}
-
-pub(super) const fn flag(is_set: bool) -> f64 {
-    if is_set { 1.0 } else { 0.0 }
 }

@@ -132,7 +132,7 @@ fn families_follow_prometheus_naming_rules() {
 #[test]
 fn labels_are_escaped() {
     let mut text = Text::default();
-    text.integer(&families::EVENTS_FAILED, &["a\"b", "c\\d\ne}", "rejected"], 3);
+    text.value(&families::EVENTS_FAILED, &["a\"b", "c\\d\ne}", "rejected"], 3);
     let expected = r#"outbox_events_failed_total{route="a\"b",event_type="c\\d\ne}",kind="rejected"} 3"#;
     assert_eq!(text.into_string().trim_end(), expected);
 }

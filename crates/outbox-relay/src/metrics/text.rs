@@ -6,6 +6,9 @@ use std::time::Duration;
 use super::families::Family;
 use crate::telemetry::histogram::{BOUNDS_MS, Snapshot};
 
+/// The `route` label of metrics that describe the whole outbox.
+pub(super) const ALL_ROUTES: &str = "*";
+
 /// A page of metrics that is being written. A sample's label values follow the order of [`Family::labels`].
 #[derive(Debug, Default)]
 pub(super) struct Text {
@@ -23,21 +26,16 @@ impl Text {
         self.line(format_args!("# TYPE {} {}", family.name, family.kind.as_str()));
     }
 
-    /// Writes a sample with an integer value.
-    pub(super) fn integer(&mut self, family: &Family, label_values: &[&str], count: u64) {
-        self.sample(family.name, labels(family, label_values), count);
-    }
-
-    /// Writes a sample with a floating-point value.
-    pub(super) fn float(&mut self, family: &Family, label_values: &[&str], value: f64) {
+    /// Writes a sample. `value` is an integer or a float.
+    pub(super) fn value(&mut self, family: &Family, label_values: &[&str], value: impl Display) {
         self.sample(family.name, labels(family, label_values), value);
     }
 
-    /// Writes a whole family that has one sample, or nothing if there is no value.
-    pub(super) fn family_with_float(&mut self, family: &Family, route: &str, value: Option<f64>) {
+    /// Writes a whole family that has one sample for all routes, or nothing if there is no value.
+    pub(super) fn single(&mut self, family: &Family, value: Option<impl Display>) {
         if let Some(value) = value {
             self.family(family);
-            self.float(family, &[route], value);
+            self.value(family, &[ALL_ROUTES], value);
         }
     }
 
