@@ -21,7 +21,7 @@ const SECTIONS: [Section; 5] = [
 /// The user and the place in the console that the navigation shows.
 pub(super) struct Navigation<'a> {
     pub(super) user: &'a User,
-    pub(super) scope: Scope<'a>,
+    pub(super) scope: Scope,
     /// The user's name for the outbox in the page's path.
     pub(super) part: Option<String>,
     /// The last segment of the current page's path, such as `events`, or `./` for an overview.
@@ -59,7 +59,7 @@ impl Navigation<'_> {
     /// Links to the page about all outboxes.
     fn all_outboxes_link(&self) -> Markup {
         let label = match self.scope {
-            Scope::Service | Scope::InService(_) => "Service",
+            Scope::Service | Scope::InService => "Service",
             _ => "All outboxes",
         };
         nav_link(&format!("./{}", self.scope.root()), self.scope.covers_all_outboxes(), html! { (Icon::Grid) (label) })
@@ -69,7 +69,7 @@ impl Navigation<'_> {
         let (action, prompt) = match self.scope {
             Scope::List => ("./", "Find an outbox by name"),
             // A search from one outbox covers the whole service.
-            Scope::InService(_) => ("../../search", "Find by event or aggregate id"),
+            Scope::InService => ("../../search", "Find by event or aggregate id"),
             _ => ("search", "Find by event or aggregate id"),
         };
 
@@ -94,25 +94,25 @@ impl Navigation<'_> {
 
 /// The outboxes that a page is about.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) enum Scope<'a> {
+pub(super) enum Scope {
     /// The console's only outbox.
     Only,
     /// The list of many outboxes.
     List,
     /// One of many outboxes.
-    Outbox(&'a str),
+    Outbox,
     /// All outboxes of a service.
     Service,
     /// One outbox of a service.
-    InService(&'a str),
+    InService,
 }
 
-impl<'a> Scope<'a> {
+impl Scope {
     /// `outbox` is the name in the page's path, if it has one. `directory` is the list of outboxes that are served.
-    pub(super) const fn of(directory: &Directory, outbox: Option<&'a str>) -> Self {
+    pub(super) const fn of(directory: &Directory, outbox: Option<&str>) -> Self {
         match outbox {
-            Some(name) if directory.is_service() => Self::InService(name),
-            Some(name) => Self::Outbox(name),
+            Some(_) if directory.is_service() => Self::InService,
+            Some(_) => Self::Outbox,
             None if directory.is_single() => Self::Only,
             None if directory.is_service() => Self::Service,
             None => Self::List,
@@ -121,15 +121,7 @@ impl<'a> Scope<'a> {
 
     /// The relative path from the page to the console's root.
     pub(super) const fn root(self) -> &'static str {
-        if self.outbox().is_some() { "../../" } else { "" }
-    }
-
-    /// The outbox whose name is in the page's path.
-    const fn outbox(self) -> Option<&'a str> {
-        match self {
-            Self::Outbox(name) | Self::InService(name) => Some(name),
-            Self::Only | Self::List | Self::Service => None,
-        }
+        if matches!(self, Self::Outbox | Self::InService) { "../../" } else { "" }
     }
 
     /// Whether the page is about all of several outboxes. The sidebar then has no sections, which belong to one outbox.
