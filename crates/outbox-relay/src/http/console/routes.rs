@@ -98,7 +98,7 @@ pub(super) async fn apply(
 ) -> Result<Redirect, Page> {
     let change = requested_change(&params, &user)?;
 
-    // The result is not needed. The routes page shows the new state, and warns about old relays that ignore a pause.
+    // The result is not needed. The routes page shows the new state, and any relay that has not seen it yet.
     call.change_route(change).await?;
     Ok(Redirect::to("routes"))
 }
