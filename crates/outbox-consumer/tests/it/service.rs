@@ -142,7 +142,7 @@ async fn builder_names_the_outbox_of_each_mistake() {
     let builder = Service::builder().relay(relay(&case)).relay(relay(&case)).consumer(consumer(&case, "empty"));
     let errors = builder.named_relay("other", PgRelay::builder(case.database())).build().unwrap_err();
     let fields: Vec<_> = errors.into_iter().map(|error| error.field).collect();
-    assert_eq!(fields, ["consumer_empty.on", "outbox", "other.route"]);
+    assert_eq!(fields, ["consumer_empty.handle", "outbox", "other.route"]);
 }
 
 mod slow {

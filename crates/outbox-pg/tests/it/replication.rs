@@ -10,7 +10,7 @@ use crate::database::{Database, number, run};
 
 /// The last migration of release 0.1.3.
 const WITHOUT_KEY: i64 = 20_261_225_000_004;
-const LATER_MIGRATIONS: usize = 7;
+const LATER_MIGRATIONS: usize = 8;
 
 fn fill_history(rows: u32, payload: &str) -> String {
     format!(
