@@ -188,6 +188,26 @@ async fn event_stays_until_the_history_accepts_it_and_is_delivered_once() {
     assert_eq!((db.count("retries").await, db.count("dead_letters").await), (0, 0));
 }
 
+#[tokio::test(flavor = "multi_thread")]
+async fn check_names_the_process_that_locks_the_history() {
+    let db = Database::shared("history_locked");
+    let config = RelayConfig::new(&db.url()).with("history.keep", "7d").with("route.0.stdout", "{}");
+    let mut conn = db.connect().await;
+    let pid: i32 = sqlx::query_scalar("SELECT pg_backend_pid()").fetch_one(&mut conn).await.unwrap();
+
+    // The first is the lock of `CREATE INDEX`. The second also blocks reading.
+    for mode in ["SHARE", "ACCESS EXCLUSIVE"] {
+        run(&mut conn, &format!("BEGIN; LOCK TABLE outbox.history IN {mode} MODE")).await;
+        let (code, output) = call(&config, "check --connect");
+        let finding = format!("process {pid} locks the table \"outbox\".history");
+        assert_eq!((code, output.matches(&finding).count()), (1, 1), "{mode}: {output}");
+        run(&mut conn, "COMMIT").await;
+    }
+
+    let (code, output) = call(&config, "check --connect");
+    assert_eq!(code, 0, "{output}");
+}
+
 /// A long-running query on an expired partition or the whole history delays only the removal of partitions.
 #[tokio::test(flavor = "multi_thread")]
 async fn long_history_query_does_not_delay_delivery() {

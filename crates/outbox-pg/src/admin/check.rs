@@ -8,6 +8,8 @@ use std::fmt;
 use sqlx::postgres::PgRow;
 use sqlx::{Connection as _, PgConnection, Row as _};
 
+#[doc(hidden)]
+pub use super::table_locks::lasting_locks;
 use crate::SchemaName;
 use crate::db::error::QueryError;
 use crate::db::sequence::{self, is_true};

@@ -14,4 +14,5 @@ pub mod routes;
 pub mod scheduled;
 mod selector;
 pub mod status;
+mod table_locks;
 mod timestamp;

@@ -116,6 +116,14 @@ pub(super) async fn check_database(
 
     // Reading the facts fails on an unsupported product with an obscure error. The layout names the product.
     let layout = run_query(schema, layout::read(connection, schema)).await?;
+
+    // The other checks would wait for such a lock.
+    let read_locks = pg_check::lasting_locks(connection, schema);
+    let locks = run_query(schema, read_locks).await.map_err(|error| error.explained_by(&layout))?;
+    if !locks.is_empty() {
+        return Ok(locks.into_iter().map(Finding::database_error).collect());
+    }
+
     let read_facts = pg_check::facts(connection, schema);
     let facts = run_query(schema, read_facts).await.map_err(|error| error.explained_by(&layout))?;
 
