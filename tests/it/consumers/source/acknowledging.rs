@@ -105,6 +105,9 @@ async fn denied_commit_is_reported_on_a_fake_kafka() {
     let set_allowed = async |is_allowed: bool| {
         broker.clear_hooks();
         if !is_allowed {
+            // The first event is stored before its commit. A group without any offset reports another error.
+            until("the first offset is committed", async || broker.committed_offset("orders", "orders", 0) == Some(1))
+                .await;
             broker.on(ApiKey::OffsetCommit, |_| Control::Error(ErrorCode::GroupAuthorizationFailed));
         }
     };
