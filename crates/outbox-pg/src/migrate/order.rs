@@ -14,6 +14,11 @@
 //!
 //! A transaction above `READ COMMITTED` cannot see those events, so any later ID that is not its own counts as one.
 //!
+//! The trigger's condition counts the transaction's events in a setting, through the domain `event_counter`. If the
+//! count covers every ID from the transaction's first to the sequence's latest, no other transaction has taken one, and
+//! the trigger reads nothing. The count may be too low, which only costs a read. Under `READ COMMITTED`, the trigger
+//! runs for the first event and checks them all. Above it, the trigger runs for each event.
+//!
 //! The relay's own transactions set `outbox.keep_row_ids`, because they lock no aggregate. The [watermark
 //! argument](crate::reader) covers the new IDs. A third trigger gives a scheduled event a new ID when its due time
 //! changes, so that promotion notices it.

@@ -81,6 +81,8 @@ async fn damaged_trigger_is_reported_and_repaired() {
         "ALTER TABLE outbox.history DISABLE TRIGGER outbox_history_mark".to_owned(),
         "DROP TRIGGER outbox_moved_timers ON outbox.scheduled".to_owned(),
         "DROP SEQUENCE outbox.history_mark".to_owned(),
+        "ALTER DOMAIN outbox.event_counter DROP CONSTRAINT event_counter_counts".to_owned(),
+        "DROP DOMAIN outbox.event_counter CASCADE".to_owned(),
         recreate("TRIGGER", ""),
         recreate("CONSTRAINT TRIGGER", "DEFERRABLE INITIALLY IMMEDIATE"),
         recreate("CONSTRAINT TRIGGER", "DEFERRABLE INITIALLY DEFERRED"),
@@ -220,6 +222,23 @@ async fn transaction_that_is_alone_keeps_its_ids() {
         run(&mut conn, &format!("BEGIN ISOLATION LEVEL {level}; {bulk} SAVEPOINT next; {bulk} COMMIT")).await.unwrap();
     }
     assert_eq!(number(&mut owner, LAST_ID).await, 600);
+}
+
+/// Under `READ COMMITTED`, a transaction counts only its first 100 events.
+#[tokio::test]
+async fn last_event_of_a_large_transaction_is_ordered_too() {
+    let (database, mut owner) = ordered("order_large").await;
+    let mut slow = producer(&database).await;
+    let others = insert_for("2", "other").repeat(150);
+
+    for level in ISOLATION_LEVELS {
+        run(&mut slow, &format!("BEGIN ISOLATION LEVEL {level}; {others} {}", insert("slow"))).await.unwrap();
+        run(&mut owner, &format!("DELETE FROM outbox.events; {}", insert("fast"))).await.unwrap();
+        run(&mut slow, "COMMIT").await.unwrap();
+
+        run(&mut owner, "DELETE FROM outbox.events WHERE event_type = 'other'").await.unwrap();
+        assert_eq!(event_types(&mut owner).await, ["fast", "slow"], "{level}");
+    }
 }
 
 /// The foreign key refuses a new ID for every event but those of type `moved`.
@@ -452,5 +471,8 @@ async fn producer_cannot_attach_the_function_to_its_own_table() {
     migrate::up(&mut owner, &schema).await.unwrap();
     let foreign = "SELECT count(*) FROM pg_proc
                     WHERE pronamespace = 'outbox'::regnamespace AND proowner <> 'outbox_migrator'::regrole";
+    assert_eq!(number(&mut owner, foreign).await, 0);
+    let foreign = "SELECT count(*) FROM pg_type
+                    WHERE oid = 'outbox.event_counter'::regtype AND typowner <> 'outbox_migrator'::regrole";
     assert_eq!(number(&mut owner, foreign).await, 0);
 }

@@ -162,6 +162,9 @@ BEGIN
        WHERE n.nspname = current_schema() AND p.proname IN ('enqueue', 'enqueue_jsonb', 'cancel', 'redrive', 'ring_doorbell', 'history_partitions', 'extend_history',
                                                            'force_two_phase_commit', 'order_at_commit', 'mark_history',
                                                            'history_between', 'renumber_moved', 'purge_history')
+      UNION ALL
+      SELECT 'DOMAIN', t.oid::regtype::text, t.typowner
+        FROM pg_catalog.pg_type AS t WHERE t.oid = pg_catalog.to_regtype('event_counter')
     ) AS ours
      WHERE owner <> (SELECT oid FROM pg_catalog.pg_roles WHERE rolname = migrator)
      -- Producers wait from events on. Only the history comes later, because their commits take its locks last.
