@@ -4,4 +4,5 @@ mod budget;
 mod cost;
 mod idle_load;
 mod large_backlog;
+mod trigger_budget;
 mod vacuum;
