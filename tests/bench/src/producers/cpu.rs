@@ -15,6 +15,7 @@ use crate::servers::Servers;
 pub(super) const ABOUT: &str = "\
 In the cases `alone`, `concurrent` and `bulk`, no relay runs, and CPU time is that of the producers' backends.
 Each transaction updates one row and then writes its events, with prepared statements.
+In `bulk`, another connection commits an event before each commit, and its CPU time is not counted.
 Commits are asynchronous, so that the cost of flushing the WAL does not hide the differences.";
 
 /// The default number of transactions in one run with single events, and of events in one bulk insert.
@@ -32,15 +33,18 @@ const RENUMBERED: Measure = Measure::new("renumbered_percent", "renumbered, %");
 
 const ALONE: Case = Case { name: "alone", about: "one writer, one event per transaction" };
 const CONCURRENT: Case = Case { name: "concurrent", about: "all writers, one event per transaction" };
-const BULK: Case = Case { name: "bulk", about: "one writer, all events in one statement" };
+const BULK: Case = Case { name: "bulk", about: "all events in one statement, beside another writer" };
 
 const PLAIN: Contestant = Contestant::new("plain", "a table with the same columns, and no checks or triggers");
-const INSERT: Contestant = Contestant::new("insert", "an `INSERT` into the outbox").against(&[PLAIN.name]);
+const UNORDERED: Contestant =
+    Contestant::new("unordered", "an outbox without the trigger for order at commit").against(&[PLAIN.name]);
+const INSERT: Contestant =
+    Contestant::new("insert", "an `INSERT` into the outbox, the default").against(&[PLAIN.name, UNORDERED.name]);
 const ENQUEUE: Contestant = Contestant::new("enqueue", "a call of `enqueue()`").against(BASELINES);
 const ENQUEUE_JSONB: Contestant = Contestant::new("enqueue_jsonb", "a call of `enqueue_jsonb()`").against(BASELINES);
 const KEPT: Contestant = Contestant::new("keep_row_ids", "an `INSERT` with `outbox.keep_row_ids`").against(BASELINES);
 const OVERTAKEN: Contestant =
-    Contestant::new("overtaken", "an `INSERT`, and a later row ID is taken before each commit").against(BASELINES);
+    Contestant::new("overtaken", "an `INSERT` whose aggregate the other writer shares").against(BASELINES);
 
 const BASELINES: &[&str] = &[PLAIN.name, INSERT.name];
 
@@ -55,9 +59,9 @@ const PAYLOAD: &str = r#"{"total_cents":4200}"#;
 pub(super) fn contestants() -> Vec<Contestant> {
     let mut all = Vec::new();
     for (case, contestants) in [
-        (ALONE, vec![PLAIN, INSERT, ENQUEUE, ENQUEUE_JSONB, KEPT]),
-        (CONCURRENT, vec![PLAIN, INSERT, KEPT]),
-        (BULK, vec![PLAIN, INSERT, KEPT, OVERTAKEN]),
+        (ALONE, vec![PLAIN, UNORDERED, INSERT, ENQUEUE, ENQUEUE_JSONB, KEPT]),
+        (CONCURRENT, vec![PLAIN, UNORDERED, INSERT, KEPT]),
+        (BULK, vec![PLAIN, UNORDERED, INSERT, KEPT, OVERTAKEN]),
     ] {
         all.extend(contestants.into_iter().map(|contestant| Contestant { case: Some(case), ..contestant }));
     }
@@ -76,13 +80,20 @@ pub(super) async fn measure(
 ) -> Outcome<Figures> {
     let url = servers.postgres()?;
     let mut admin = create_tables(&url).await?;
+    if name == UNORDERED.name {
+        admin.execute("DROP TRIGGER outbox_order_at_commit ON outbox.events").await?;
+    }
 
     let writers = if case == CONCURRENT { i64::try_from(writers)? } else { 1 };
     let transactions = if case == BULK { BULK_TRANSACTIONS } else { (events / writers).max(1) };
     let batch = if case == BULK { events } else { 1 };
     let mut producers = Vec::new();
     for number in 0..writers {
-        let mut producer = Producer::connect(&url, number, statement(case, name), name == OVERTAKEN.name).await?;
+        let mut producer = Producer::connect(&url, number, statement(case, name)).await?;
+        if case == BULK {
+            let aggregate = if name == OVERTAKEN.name { producer.aggregate.clone() } else { "other".to_owned() };
+            producer.neighbour = Some(Neighbour { connection: PgConnection::connect(&url).await?, aggregate });
+        }
         if name == KEPT.name {
             producer.connection.execute("SET outbox.keep_row_ids = on").await?;
         }
@@ -105,8 +116,8 @@ pub(super) async fn measure(
     figures.push((EVENTS_PER_SECOND, written / seconds));
     if name != PLAIN.name {
         // A renumbered event takes a second ID.
-        let overtaking = if name == OVERTAKEN.name { transactions } else { 0 };
-        let taken = (last_id(&mut admin).await? - id_before - overtaking) as f64;
+        let by_neighbour = if case == BULK { transactions } else { 0 };
+        let taken = (last_id(&mut admin).await? - id_before - by_neighbour) as f64;
         figures.push((RENUMBERED, 100.0 * (taken - written) / written));
     }
     Ok(figures)
@@ -154,18 +165,24 @@ struct Producer {
     backend: i32,
     aggregate: String,
     statement: String,
-    is_overtaken: bool,
+    neighbour: Option<Neighbour>,
+}
+
+/// A writer that commits one event between a producer's insert and its commit.
+struct Neighbour {
+    connection: PgConnection,
+    aggregate: String,
 }
 
 impl Producer {
-    async fn connect(url: &str, number: i64, statement: String, is_overtaken: bool) -> Outcome<Self> {
+    async fn connect(url: &str, number: i64, statement: String) -> Outcome<Self> {
         let mut connection = PgConnection::connect(url).await?;
         let aggregate = number.to_string();
 
         connection.execute("SET synchronous_commit = off").await?;
         sqlx::query("INSERT INTO outbox.orders VALUES ($1)").bind(&aggregate).execute(&mut connection).await?;
         let backend = sqlx::query_scalar("SELECT pg_backend_pid()").fetch_one(&mut connection).await?;
-        Ok(Self { connection, backend, aggregate, statement, is_overtaken })
+        Ok(Self { connection, backend, aggregate, statement, neighbour: None })
     }
 
     async fn write(&mut self, transactions: i64, batch: i64) -> sqlx::Result<()> {
@@ -178,8 +195,9 @@ impl Producer {
             let write = sqlx::query(sqlx::AssertSqlSafe(self.statement.as_str()));
             write.bind(&self.aggregate).bind(PAYLOAD).bind(batch).execute(&mut *tx).await?;
 
-            if self.is_overtaken {
-                tx.execute("SELECT nextval('outbox.events_id_seq')").await?;
+            if let Some(neighbour) = &mut self.neighbour {
+                let write = sqlx::query(sqlx::AssertSqlSafe(self.statement.as_str()));
+                write.bind(&neighbour.aggregate).bind(PAYLOAD).bind(1_i64).execute(&mut neighbour.connection).await?;
             }
             tx.commit().await?;
         }
