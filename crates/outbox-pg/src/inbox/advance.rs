@@ -28,14 +28,10 @@ pub struct Advance<'a> {
 }
 
 impl Advance<'_> {
-    /// Returns the subquery that advances the positions, for use in a larger statement. Its six parameters are
-    /// numbered from `first`: with 13, `{id}` becomes `$13`, `{partitions}` becomes `$14`, and so on.
+    /// Returns the subquery that advances the positions, for use in a larger statement. Its parameters are numbered
+    /// from `first`.
     pub(super) fn sql(schema: &SchemaName, first: usize) -> String {
-        let placeholders = ["{id}", "{partitions}", "{logs}", "{froms}", "{untils}", "{hints}"];
-        let parameters: Vec<String> = (first..first + placeholders.len()).map(|number| format!("${number}")).collect();
-
-        let replacements: Vec<_> = placeholders.into_iter().zip(parameters.iter().map(String::as_str)).collect();
-        filled(&schema.sql(include_str!("sql/positions_advance.sql")), &replacements)
+        render(include_str!("sql/positions_advance.sql"), schema, first)
     }
 
     /// Binds the parameters of [`sql`](Self::sql).
@@ -55,6 +51,56 @@ impl Advance<'_> {
             .bind(column(self.spans, |span| to_array_literal(span.until)))
             .bind(column(self.spans, |span| by_partition.get(&span.partition).cloned()))
     }
+}
+
+/// An [`Advance`] over one span, of a position whose row has a hint.
+pub(super) struct SingleAdvance<'a> {
+    subscription: &'a SubscriptionKey,
+    span: &'a Span,
+    log: Option<&'a str>,
+    hint: String,
+}
+
+impl<'a> SingleAdvance<'a> {
+    /// Returns `None` unless `advance` is of that kind.
+    pub(super) fn of(advance: Advance<'a>, hints: &RowHints) -> Option<Self> {
+        let Advance { subscription, spans: [span], logs } = advance else { return None };
+        let hint = hints.0.lock().get(&subscription.id)?.get(&span.partition)?.clone();
+        Some(Self { subscription, span, log: logs.get(&span.partition).map(String::as_str), hint })
+    }
+
+    /// Like [`Advance::sql`].
+    pub(super) fn sql(schema: &SchemaName, first: usize) -> String {
+        render(include_str!("sql/positions_advance_one.sql"), schema, first)
+    }
+
+    /// Binds the parameters of [`sql`](Self::sql).
+    pub(super) fn bind<'q>(&self, query: Query<'q, Postgres, PgArguments>) -> Query<'q, Postgres, PgArguments> {
+        query
+            .bind(self.subscription.id)
+            .bind(self.span.partition.as_str())
+            .bind(self.log)
+            .bind(to_array_literal(self.span.from))
+            .bind(to_array_literal(self.span.until))
+            .bind(self.hint.as_str())
+    }
+
+    /// Records the `ctid` to which the statement has moved the position's row.
+    pub(super) fn record_place(&self, hints: &RowHints, place: String) {
+        hints.record(self.subscription, vec![self.span.partition.clone()], vec![place]);
+    }
+}
+
+/// Fills in a subquery, and numbers its six parameters from `first`: with 13, `{id}` becomes `$13`, `{partitions}`
+/// becomes `$14`, and so on.
+fn render(template: &str, schema: &SchemaName, first: usize) -> String {
+    let by_hint = schema.sql(include_str!("sql/positions_by_hint.sql"));
+    let subquery = filled(&schema.sql(template), &[("{by_hint}", &*by_hint)]);
+
+    let placeholders = ["{id}", "{partitions}", "{logs}", "{froms}", "{untils}", "{hints}"];
+    let parameters: Vec<String> = (first..first + placeholders.len()).map(|number| format!("${number}")).collect();
+    let replacements: Vec<_> = placeholders.into_iter().zip(parameters.iter().map(String::as_str)).collect();
+    filled(&subquery, &replacements)
 }
 
 /// The `ctid` at which this process last wrote each position, by subscription and partition. The statement verifies a

@@ -10,6 +10,9 @@
 //! 110..120 does not, because ten messages would be missing, and neither does one from a recreated stream or topic. If
 //! any span does not continue its position, the statement stores nothing.
 //!
+//! At low rates, most batches are one new message. A much smaller statement tries to store such a batch first. It
+//! decides nothing: if it cannot store the message, the general statement runs.
+//!
 //! # Timeouts
 //!
 //! The statement sets `lock_timeout` before it waits for the queue's lock. But the server locks a statement's tables
@@ -24,8 +27,8 @@ use sqlx::query::Query;
 use sqlx::{AssertSqlSafe, Connection as _, Executor as _, PgConnection, Postgres, Row as _};
 
 use super::access::begin_locked;
-use super::advance::{Advance, RowHints};
-use super::row::{COLUMN_PARAMETERS, Incoming, Row, bind_columns};
+use super::advance::{Advance, RowHints, SingleAdvance};
+use super::row::{COLUMN_PARAMETERS, Incoming, Row, bind_columns, bind_row};
 use crate::SchemaName;
 use crate::db::schema::filled;
 use crate::db::{sqlstate, statement};
@@ -146,6 +149,12 @@ impl Inserter<'_> {
         mode: Mode,
     ) -> sqlx::Result<Outcome> {
         let is_named = mode == Mode::Direct;
+        if let ([row], Intent::ReceivedIfAllNew { advance }) = (rows, intent)
+            && self.try_single(conn, row, advance, is_named).await?
+        {
+            return Ok(Outcome::Queued(1));
+        }
+
         let query = self.query(rows, intent).persistent(is_named);
 
         // Read to the end of the response, because an implicit transaction can fail to commit after the row has arrived.
@@ -160,6 +169,28 @@ impl Inserter<'_> {
             Some(count) => Outcome::Queued(count.unsigned_abs()),
             None => Outcome::Discontinuous,
         })
+    }
+
+    /// Tries the statement for one new message. Returns `false` if nothing has changed.
+    async fn try_single(
+        &self,
+        conn: &mut PgConnection,
+        row: &Row<'_>,
+        advance: Option<Advance<'_>>,
+        is_named: bool,
+    ) -> sqlx::Result<bool> {
+        let start = |sql: &Arc<str>| bind_row(self.start_query(sql), row).bind(self.consumer).persistent(is_named);
+
+        let Some(advance) = advance else {
+            let stored = conn.fetch_all(start(&self.sql.store_one)).await?;
+            return Ok(!stored.is_empty());
+        };
+        let Some(advance) = SingleAdvance::of(advance, self.hints) else { return Ok(false) };
+
+        let query = advance.bind(start(&self.sql.store_one_and_advance));
+        let Some(stored) = conn.fetch_all(query).await?.pop() else { return Ok(false) };
+        advance.record_place(self.hints, stored.try_get(0)?);
+        Ok(true)
     }
 
     /// Chooses the form of the statement, and binds its parameters.
@@ -210,13 +241,15 @@ pub(super) enum Mode {
 
 type InsertQuery = Query<'static, Postgres, PgArguments>;
 
-/// The three forms of the statement, for one queue and inbox.
+/// The forms of the statement, for one queue and inbox.
 #[derive(Debug, Clone)]
 pub(super) struct InsertSql {
     store: Arc<str>,
     store_and_advance: Arc<str>,
     /// Advances the positions past a range that has no message to store.
     advance_only: Arc<str>,
+    store_one: Arc<str>,
+    store_one_and_advance: Arc<str>,
 }
 
 impl InsertSql {
@@ -225,6 +258,8 @@ impl InsertSql {
             store: store_sql(queue, inbox),
             store_and_advance: store_and_advance_sql(queue, inbox),
             advance_only: advance_only_sql(queue, inbox),
+            store_one: store_one_sql(queue, inbox),
+            store_one_and_advance: store_one_and_advance_sql(queue, inbox),
         }
     }
 }
@@ -244,10 +279,21 @@ fn advance_only_sql(queue: &SchemaName, inbox: &SchemaName) -> Arc<str> {
     render(include_str!("sql/positions_pass.sql"), queue, inbox, &Advance::sql(queue, first_advance_parameter))
 }
 
-/// Fills in the two schemas, and the subqueries that take the queue's lock and advance the positions.
+fn store_one_sql(queue: &SchemaName, inbox: &SchemaName) -> Arc<str> {
+    let advance_nothing = queue.sql(include_str!("sql/positions_unused_one.sql"));
+    render(include_str!("sql/queue_store_one.sql"), queue, inbox, &advance_nothing)
+}
+
+fn store_one_and_advance_sql(queue: &SchemaName, inbox: &SchemaName) -> Arc<str> {
+    let consumer_parameter = Inserter::LOCK_PARAMETERS + COLUMN_PARAMETERS + 1;
+    render(include_str!("sql/queue_store_one.sql"), queue, inbox, &SingleAdvance::sql(queue, consumer_parameter + 1))
+}
+
+/// Fills in the two schemas, and the parts that take the queue's lock, advance the positions and queue the rows.
 fn render(template: &str, queue: &SchemaName, inbox: &SchemaName, advance: &str) -> Arc<str> {
     let lock = queue.sql(include_str!("sql/queue_lock.sql"));
-    let parts = [("{inbox}", inbox.quoted()), ("{lock}", &*lock), ("{advance}", advance)];
+    let insert = queue.sql(include_str!("sql/queue_insert.sql"));
+    let parts = [("{inbox}", inbox.quoted()), ("{lock}", &*lock), ("{advance}", advance), ("{insert}", &*insert)];
     filled(&queue.sql(template), &parts).into()
 }
 

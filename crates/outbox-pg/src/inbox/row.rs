@@ -140,7 +140,7 @@ impl<'a> Row<'a> {
     }
 }
 
-/// The number of parameters that [`bind_columns`] adds.
+/// The number of parameters that [`bind_columns`] or [`bind_row`] adds.
 pub(super) const COLUMN_PARAMETERS: usize = 10;
 
 /// Binds one array for each column, as `queue_store.sql` expects.
@@ -159,6 +159,21 @@ pub(super) fn bind_columns<'q>(
         .bind(column(rows, |row| row.is_json))
         .bind(column(rows, |row| row.payload))
         .bind(column(rows, |row| row.fingerprint.as_deref()))
+}
+
+/// Binds the columns of one row in the same order, as `queue_store_one.sql` expects.
+pub(super) fn bind_row<'q>(query: Query<'q, Postgres, PgArguments>, row: &Row<'_>) -> Query<'q, Postgres, PgArguments> {
+    query
+        .bind(row.event_id)
+        .bind(row.aggregate_type)
+        .bind(&*row.aggregate_id)
+        .bind(row.event_type)
+        .bind(row.content_type)
+        .bind(row.headers.as_deref())
+        .bind(row.created_at)
+        .bind(row.is_json)
+        .bind(row.payload)
+        .bind(row.fingerprint.as_deref())
 }
 
 /// Collects one value of each row, for a statement that takes its rows as one array per column.

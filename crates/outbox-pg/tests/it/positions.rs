@@ -1,10 +1,11 @@
 //! Tests of a consumer's stored position.
 
-use outbox_core::{Position, Span};
+use outbox_core::wire::Received;
+use outbox_core::{Delivery, EventId, NewEvent, Payload, Position, Span};
 use outbox_fixtures::wait::until;
 use outbox_pg::SchemaName;
 use outbox_pg::inbox::{
-    Advance, ConsumerMigrations, Inbox, Jump, JumpKind, LocalQueue, Mark, Revision, SubscriptionKey,
+    Advance, ConsumerMigrations, Inbox, Incoming, Jump, JumpKind, LocalQueue, Mark, Revision, SubscriptionKey,
 };
 use sqlx::PgConnection;
 use uuid::Uuid;
@@ -45,6 +46,89 @@ async fn is_stored(queue: &LocalQueue, conn: &mut PgConnection, log: &str, span:
         logs: &[(String::new(), log.to_owned())].into(),
     };
     queue.store_at(conn, &[], Some(advance)).await.unwrap().is_some()
+}
+
+/// Stores one message whose event ID and payload are `id`.
+async fn is_new(queue: &LocalQueue, conn: &mut PgConnection, id: u8, log: &str, span: std::ops::Range<u64>) -> bool {
+    let event = NewEvent::new("order", "7", "placed", Payload::raw_json(id.to_string()));
+    let event = Received::new(EventId::from_uuid(Uuid::from_u128(id.into())), event);
+    let incoming = [Incoming { identity: Some((&event).into()), delivery: &Delivery::Event(event) }];
+
+    let advance = Advance {
+        subscription: &key(),
+        spans: &[Span::new("", Position::new(span.start), Position::new(span.end))],
+        logs: &[(String::new(), log.to_owned())].into(),
+    };
+    queue.store_if_new(conn, &incoming, Some(advance)).await.unwrap()
+}
+
+#[tokio::test]
+async fn single_message_is_stored_only_with_a_new_id_and_a_continued_position() {
+    for is_direct in [false, true] {
+        let (_database, mut conn, mut queue) = prepared(&format!("positions_single_{is_direct}")).await;
+        queue.set_direct(is_direct);
+        revise(&queue, &mut conn, Vec::new()).await;
+
+        for (id, log, span, expected, position) in [
+            (1, "a", 3..4, true, 4),
+            (2, "a", 4..5, true, 5),
+            (2, "a", 5..6, false, 5),
+            (3, "a", 6..7, false, 5),
+            (3, "b", 5..6, false, 5),
+            (3, "a", 1..2, true, 5),
+            (4, "a", 4..6, true, 6),
+        ] {
+            assert_eq!(is_new(&queue, &mut conn, id, log, span).await, expected, "event {id}");
+            assert_eq!(number(&mut conn, STORED).await, position, "event {id}");
+        }
+
+        let queued = "SELECT string_agg(payload::text, '' ORDER BY id)::bigint FROM outbox.events";
+        assert_eq!(number(&mut conn, queued).await, 1234);
+        let recorded = "SELECT count(fingerprint) FROM inbox.processed_events WHERE consumer = 'billing'";
+        assert_eq!(number(&mut conn, recorded).await, 4);
+    }
+}
+
+#[tokio::test]
+async fn single_messages_need_the_general_statement_only_to_find_the_position() {
+    let (_database, mut conn, mut queue) = prepared("positions_shortcut").await;
+    queue.set_direct(true);
+    revise(&queue, &mut conn, Vec::new()).await;
+    for id in 3..10 {
+        assert!(is_new(&queue, &mut conn, id, "a", u64::from(id)..u64::from(id) + 1).await);
+    }
+
+    let calls = "SELECT generic_plans + custom_plans FROM pg_prepared_statements WHERE statement LIKE 'WITH taken %'";
+    assert_eq!(number(&mut conn, calls).await, 1);
+}
+
+/// The statement's snapshot is older than its lock, so it sees neither the peer's event nor the position's new row.
+#[tokio::test]
+async fn single_message_follows_what_a_peer_stores_while_it_waits_for_the_lock() {
+    let (database, mut conn, mut queue) = prepared("positions_single_race").await;
+    let peer = LocalQueue::new(&Inbox::default(), "billing", SchemaName::default());
+    let mut peer_conn = database.connect().await;
+    queue.set_direct(true);
+    revise(&queue, &mut conn, Vec::new()).await;
+    assert!(is_new(&queue, &mut conn, 1, "a", 3..4).await);
+
+    // The second time, the peer takes the same ID.
+    for (start, peer_id, id, expected, position) in [(4, 2, 3, true, 6), (6, 4, 4, false, 7)] {
+        let mut tx = peer.begin(&mut peer_conn).await.unwrap();
+        let peer_stores = async {
+            let waiting =
+                "SELECT count(*) FROM pg_locks WHERE NOT granted AND pg_backend_pid() = ANY (pg_blocking_pids(pid))";
+            until("the statement waits for the lock", async || number(&mut tx, waiting).await == 1).await;
+            assert!(is_new(&peer, &mut tx, peer_id, "a", start..start + 1).await);
+            tx.commit().await.unwrap();
+        };
+        let (is_stored, ()) = tokio::join!(is_new(&queue, &mut conn, id, "a", start..start + 2), peer_stores);
+        assert_eq!(is_stored, expected);
+        assert_eq!(number(&mut conn, STORED).await, position);
+    }
+
+    let queued = "SELECT string_agg(payload::text, '' ORDER BY id)::bigint FROM outbox.events";
+    assert_eq!(number(&mut conn, queued).await, 1234);
 }
 
 #[tokio::test]

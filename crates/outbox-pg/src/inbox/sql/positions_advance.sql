@@ -26,12 +26,7 @@ spans AS MATERIALIZED (
 ), ahead AS MATERIALIZED (
   SELECT * FROM spans WHERE NOT EXISTS (SELECT FROM behind) AND position < until
 ), by_hint AS (
-  UPDATE {schema}.positions AS p SET stored_until = s.until, seen_at = now()
-    FROM ahead AS s
-   WHERE p.ctid = s.hint AND (p.subscription_id = {id} AND p.partition = s.partition) IS TRUE
-     AND p.stored_until < s.until AND s.first <= p.stored_until
-     AND (p.log = s.log) IS NOT FALSE
-  RETURNING p.partition, p.ctid AS place
+  {by_hint}
 ), missed AS MATERIALIZED (
   SELECT * FROM ahead WHERE partition NOT IN (SELECT partition FROM by_hint)
 ), by_key AS (

@@ -21,11 +21,7 @@ WITH taken AS MATERIALIZED (
    WHERE NOT EXISTS (SELECT FROM behind) AND n.event_id NOT IN (SELECT event_id FROM taken)
   RETURNING event_id
 ), queued AS (
-  INSERT INTO {schema}.events
-         (event_id, aggregate_type, aggregate_id, event_type, content_type, headers, created_at, payload, payload_bytes)
-  SELECT n.event_id, n.aggregate_type, n.aggregate_id, n.event_type, CASE WHEN NOT n.is_json THEN n.content_type END,
-         n.headers::json, coalesce('epoch'::timestamptz + n.created_at * interval '1 microsecond', now()),
-         CASE WHEN n.is_json THEN convert_from(n.payload, 'UTF8')::json END, CASE WHEN NOT n.is_json THEN n.payload END
+  {insert}
     FROM locked,
          unnest($2::uuid[], $3::text[], $4::text[], $5::text[], $6::text[], $7::text[], $8::bigint[], $9::boolean[], $10::bytea[])
          WITH ORDINALITY
