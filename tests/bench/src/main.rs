@@ -118,6 +118,11 @@ const SCENARIOS: &[Scenario] = &[
         run: |settings, servers| Box::pin(everyday::service::run(settings, servers)),
     },
     Scenario {
+        name: "everyday-consumer",
+        about: "PostgreSQL CPU and statements of a consumer at 100 events/s, against a hand-written inbox",
+        run: |settings, servers| Box::pin(everyday::consumer::run(settings, servers)),
+    },
+    Scenario {
         name: "verify",
         about: "time and memory of `inbox verify` at one and ten times the history",
         run: |settings, servers| Box::pin(verify::run(settings, servers)),

@@ -1,6 +1,8 @@
 //! The relay's cost to PostgreSQL and its latency when events arrive one at a time, against the textbook relay.
 
+pub(crate) mod consumer;
 pub(crate) mod held_snapshot;
+mod inbox;
 pub(crate) mod queues;
 pub(crate) mod service;
 pub(crate) mod tenants;
@@ -203,7 +205,7 @@ async fn measure(
     let (after, seconds) = (backend_cpu_nanos(connection).await?, started.elapsed().as_secs_f64());
     let calls: f64 = sqlx::query_scalar(CALLS).fetch_one(&mut *connection).await?;
 
-    let nanos: u64 = after.iter().map(|(pid, now)| now.saturating_sub(before.get(pid).copied().unwrap_or(0))).sum();
+    let nanos = nanos_between(&before, &after);
     let events = numbers.len() as f64;
     let [p50, p99, _] = timeline.latency_percentiles(numbers);
     Ok(vec![
@@ -224,4 +226,9 @@ async fn backend_cpu_nanos(connection: &mut PgConnection) -> Outcome<HashMap<i32
         return Err("can't read the CPU time of the relay's backends from /proc/PID/schedstat".into());
     }
     Ok(times)
+}
+
+/// Returns the CPU time that the backends have used between two results of [`backend_cpu_nanos`].
+fn nanos_between(before: &HashMap<i32, u64>, after: &HashMap<i32, u64>) -> u64 {
+    after.iter().map(|(pid, now)| now.saturating_sub(before.get(pid).copied().unwrap_or(0))).sum()
 }

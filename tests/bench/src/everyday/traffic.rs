@@ -24,7 +24,7 @@ use crate::latency::timeline::Timeline;
 
 pub(super) const PAYLOAD_BYTES: usize = 300;
 const CONNECTIONS: usize = 4;
-const AGGREGATES: u32 = 10_000;
+pub(super) const AGGREGATES: u32 = 10_000;
 const AGGREGATE_TYPES: u32 = 4;
 
 const INSERT: &str = "INSERT INTO {schema}.events (aggregate_type, aggregate_id, event_type, payload)
@@ -184,13 +184,13 @@ async fn respond(request: Request<Incoming>, timeline: Arc<Timeline>) -> hyper::
     Ok(Response::new(Empty::new()))
 }
 
-fn record(timeline: &Timeline, text: &str) {
+pub(super) fn record(timeline: &Timeline, text: &str) {
     if let Some(number) = number_in(text) {
         timeline.record_arrival(number);
     }
 }
 
-fn payload(number: usize) -> String {
+pub(super) fn payload(number: usize) -> String {
     let head = format!("{{\"number\":{number},\"note\":\"");
     format!("{head}{}\"}}", "x".repeat(PAYLOAD_BYTES - head.len() - 2))
 }
