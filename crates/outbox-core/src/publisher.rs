@@ -58,6 +58,11 @@ use crate::{
 /// `can_batch_in_order` and `publish_in_order`. Around a fan-out, also implement
 /// [`destination_topics`](Self::destination_topics).
 ///
+/// # Panics
+/// The relay survives a panic in `publish`, and retries each event in a batch of its own. An event that panics alone
+/// uses an attempt, as does one whose `topic` panics after it failed as `Misconfigured`. A panic in `check` counts as
+/// `Unavailable`. One in `capabilities` or `close` ends the relay with an error, as a panic in the store does.
+///
 /// # Cancel safety
 /// A dropped `publish` future leaves the publisher usable; what it had sent may still arrive.
 #[async_trait]
