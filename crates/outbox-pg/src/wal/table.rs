@@ -23,6 +23,11 @@ const UNORDERED_CONFLICT: &str = "sets both `unordered` and `aggregate_id`; remo
 /// Maps a table's columns to event fields. Names are case-sensitive and unquoted. The defaults are Debezium's.
 ///
 /// To read a field from a JSON member or a constant, use [`with_source`](Self::with_source).
+///
+/// # Values
+/// - An ID that is not a UUID is hashed into one, with `id_scope`, the table name, the aggregate and `id_salt`.
+/// - JSON in a text column stays JSON. Blank text in the `headers` column means no headers.
+/// - A boolean in a header is `true` or `false`, and a domain counts as its base type.
 #[derive(Debug, Clone, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct TableMapping {
