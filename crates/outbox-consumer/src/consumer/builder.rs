@@ -314,7 +314,7 @@ impl<S: Send + Sync + 'static> ConsumerBuilder<S> {
     }
 
     /// Sets the timeout for all handlers of one event, from 10 ms to 1 hour. Default 30 s. The timeouts for
-    /// statements and for shutdown follow it.
+    /// statements and for shutdown follow it: `statement_timeout` is twice as long, unless the role's is stricter.
     #[must_use]
     pub const fn with_timeout(mut self, timeout: Duration) -> Self {
         self.handlers.timeout = timeout;

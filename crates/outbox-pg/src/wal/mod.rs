@@ -32,6 +32,10 @@
 //!    publication changed. It halts capture until an operator accepts it. Checks continue meanwhile, and update the
 //!    stored reason if they find a more severe cause.
 //! 8. **Memory is bounded.** At most two batches are in memory, whatever the size of a transaction.
+//!
+//! # A publication's owner
+//! A new owner is not a gap, but it hides earlier changes to the publication's options, so a relay must have seen
+//! those. Giving the publication, but none of its tables, to the superuser that `initdb` created causes a false gap.
 
 mod admin;
 mod backfill;

@@ -18,6 +18,22 @@
 //! | `steps` | The separate scripts that follow a cut-over |
 //!
 //! `docs/reference/cutover-example.sql` shows the result for one table.
+//!
+//! # Updates
+//! When the trigger forwards at commit, updates have these effects:
+//!
+//! | The service | `--published` | `--delete-rows` | `--old-slot` |
+//! |---|---|---|---|
+//! | Inserts a row, and updates it in that transaction | Sent as committed | Sent as committed | Sent as inserted |
+//! | Inserts and deletes it in one transaction | Not sent | Sent as inserted | Sent as inserted |
+//! | Later makes it pending again | Sent again | An upsert inserts, and is sent | Not sent |
+//! | Later changes anything else | Not sent | The row is gone | Not sent |
+//!
+//! - A move to another partition counts as an insert. Within the inserting transaction, it puts the row after that
+//!   transaction's later rows.
+//! - With `--published`, a row that is inserted as already published is sent too.
+//! - A row that was unpublished at the cut-over stays with the old relay, whatever updates it.
+//! - A transaction can forward its rows so far with `SET CONSTRAINTS outbox_forward IMMEDIATE`.
 
 mod encode;
 mod marks;
