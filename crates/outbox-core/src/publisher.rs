@@ -342,6 +342,9 @@ pub struct Capabilities {
     /// relay then splits its batches, so that it can prepare one half while the broker handles the other. Default
     /// `false`.
     pub pipelines_batches: bool,
+    /// A call may wait about a second for the broker's next sync to disk, however few events it has. The relay then
+    /// makes *long calls* of up to half its window, and has a larger default window. Default `false`.
+    pub acknowledges_periodically: bool,
     /// Each event is a separate request, and at most this many run at once. The relay then publishes one event per
     /// call, so a slow response delays no other event. Default `None`: events travel in batches.
     pub max_requests: Option<usize>,
@@ -373,6 +376,7 @@ impl Capabilities {
         reports_duplicates: false,
         max_event_bytes: None,
         pipelines_batches: false,
+        acknowledges_periodically: false,
         max_requests: None,
         max_requests_per_topic: None,
         max_events_per_request: None,
@@ -408,6 +412,14 @@ impl Capabilities {
     #[must_use]
     pub const fn pipelining_batches(mut self) -> Self {
         self.pipelines_batches = true;
+        self
+    }
+
+    /// Sets [`acknowledges_periodically`](Self::acknowledges_periodically). The publisher must then accept calls with
+    /// tens of thousands of events.
+    #[must_use]
+    pub const fn acknowledging_periodically(mut self) -> Self {
+        self.acknowledges_periodically = true;
         self
     }
 

@@ -1,14 +1,19 @@
 //! Divides a batch into groups of entries for one stream, sends them and reports each event's outcome.
 //!
-//! A *group* is the unit of sending: entries for one stream, which a Lua script appends in order until one fails. All
-//! groups are sent concurrently, and fail independently. An event that must not overtake an earlier one, but cannot
-//! join its group, is deferred.
+//! A *group* is the unit of sending: entries for one stream, which a Lua script appends in order until one fails. The
+//! groups of one *round* are sent concurrently, and fail independently. An event that must not overtake an earlier one,
+//! but cannot join its group, waits for a later round, which knows whether that group was stored.
+//!
+//! All rounds use one connection, and share one wait for the disk. The append-only file has their entries in the order
+//! of the rounds, so a crash that loses its tail leaves a prefix of each aggregate's events.
 
 use std::borrow::Cow;
-use std::collections::HashMap;
+use std::collections::{HashMap, HashSet, VecDeque};
+use std::time::Duration;
 
 use futures_util::future::join_all;
 use outbox_core::{Envelope, ErrorKind, PublishError, PublishReport, Receipt, TopicError, TopicTemplate};
+use tokio::time::Instant;
 
 use crate::config::RedisConfig;
 use crate::connection::Connection;
@@ -23,74 +28,192 @@ const MAX_GROUP_ENTRIES: usize = 1000;
 /// The maximum size of a group that has several entries.
 const MAX_GROUP_BYTES: usize = 4 * 1024 * 1024;
 
-/// The groups of one batch.
+/// The number of events from which a round chooses. Only their entries are in memory at a time.
+const ROUND_EVENTS: usize = 2 * MAX_GROUP_ENTRIES;
+
+/// How long a batch follows aggregates from one stream to another. Each change takes a round, so the batch could
+/// otherwise time out.
+const MAX_TIME_FOR_STREAM_CHANGES: Duration = Duration::from_millis(500);
+
+/// An aggregate's type and ID.
+type Aggregate<'a> = (&'a str, &'a str);
+
+/// The events of one publish call. Each is identified by its index.
 pub(crate) struct Batch<'a> {
-    groups: Vec<Group<'a>>,
+    events: &'a [Envelope],
+    order: Order,
+    template: &'a TopicTemplate,
+    config: &'a RedisConfig,
+
+    /// The next round. It is empty only if no event is left to send.
+    round: Round<'a>,
+    /// The events that are left for later rounds, in order.
+    unsent: VecDeque<usize>,
+    /// The aggregates with an event that has failed or was deferred, so that their later events are deferred too.
+    stopped: HashSet<Aggregate<'a>>,
 }
 
 impl<'a> Batch<'a> {
-    /// Assigns events to groups, and reports those that are not sent.
+    /// Plans the first round, and reports those of its events that are not sent.
     pub(crate) fn plan(
         events: &'a [Envelope],
         order: Order,
         template: &'a TopicTemplate,
-        config: &RedisConfig,
+        config: &'a RedisConfig,
         report: &mut PublishReport,
     ) -> Self {
-        let mut planner = Planner { template, config, groups: Vec::new(), newest_groups: HashMap::new() };
-        match order {
-            Order::Any => planner.plan_unordered(events, report),
-            Order::PerAggregate => planner.plan_per_aggregate(events, report),
-        }
-        Self { groups: planner.groups }
+        let unsent = (0..events.len()).collect();
+        let mut batch =
+            Self { events, order, template, config, round: Round::default(), unsent, stopped: HashSet::new() };
+        batch.plan_round(Duration::ZERO, report);
+        batch
     }
 
     pub(crate) fn is_empty(&self) -> bool {
-        self.groups.is_empty()
+        self.round.groups.is_empty()
     }
 
     /// Reports `error` for every event that has no outcome yet.
     pub(crate) fn fail_remaining(&self, error: &PublishError, report: &mut PublishReport) {
         // `set` keeps an outcome that is already there.
-        for index in self.groups.iter().flat_map(|group| &group.indexes) {
-            report.set(*index, Err(error.clone()));
+        for index in 0..self.events.len() {
+            report.set(index, Err(error.clone()));
         }
     }
 
-    /// Sends all groups and reports their outcomes. Returns an error if any has failed, preferably one that concerns
-    /// the whole destination. The caller must then pass it to [`Self::fail_remaining`].
+    /// Sends all rounds and reports their outcomes. Returns an error if any group has failed, preferably one that
+    /// concerns the whole destination. The caller must then pass it to [`Self::fail_remaining`].
     pub(crate) async fn send(
-        &self,
+        &mut self,
         connection: &Connection,
-        config: &RedisConfig,
         report: &mut PublishReport,
     ) -> Result<(), PublishError> {
-        let mut appends = Vec::with_capacity(self.groups.len());
-        for group in &self.groups {
-            appends.push(script::append(connection, config, &group.stream, &group.entries));
-        }
-        let results = join_all(appends).await;
+        let config = self.config;
+        let started = Instant::now();
+        let mut stored = Vec::with_capacity(self.events.len());
+        let mut errors = Vec::new();
 
-        // Report failures at once, so that they keep their own errors if `wait_until_durable` fails or is cancelled.
-        for (group, result) in self.groups.iter().zip(&results) {
-            group.report_failed(result, report);
+        while !self.is_empty() {
+            let groups = std::mem::take(&mut self.round).groups;
+            let mut appends = Vec::with_capacity(groups.len());
+            for group in &groups {
+                appends.push(script::append(connection, config, &group.stream, &group.entries));
+            }
+            let results = join_all(appends).await;
+
+            // Report failures at once, so that they keep their own errors if a later step fails or is cancelled.
+            for (group, result) in groups.iter().zip(results) {
+                group.collect_stored(&result, &mut stored);
+                if let Some(error) = result.error {
+                    for &index in group.indexes.iter().skip(result.stored) {
+                        self.fail(index, error.clone(), report);
+                    }
+                    errors.push(error);
+                }
+            }
+
+            if !errors.iter().any(concerns_destination) {
+                self.plan_round(started.elapsed(), report);
+            }
         }
 
         // Stored events are confirmed only once they are as durable as configured.
-        if results.iter().any(|result| result.stored > 0) {
+        if !stored.is_empty() {
             let kind_on_failure = ErrorKind::Unconfirmed;
             wait_until_durable(connection, config, kind_on_failure).await?;
         }
-        for (group, result) in self.groups.iter().zip(&results) {
-            group.report_stored(result, report);
+        for (index, receipt) in stored {
+            report.set(index, Ok(receipt));
         }
 
-        let errors = results.into_iter().filter_map(|result| result.error);
-        match errors.max_by_key(concerns_destination) {
+        match errors.into_iter().max_by_key(concerns_destination) {
             Some(error) => Err(error),
             None => Ok(()),
         }
     }
+
+    /// Moves the first unsent events to the next round, which starts after the batch has taken this long.
+    fn plan_round(&mut self, elapsed: Duration, report: &mut PublishReport) {
+        // Without a wait to share, another batch costs no more than another round, and delays no other aggregate.
+        let time_limit = MAX_TIME_FOR_STREAM_CHANGES.min(self.config.timeout / 4);
+        let follows_stream_changes = self.config.wait_aof && elapsed < time_limit;
+
+        let events = self.events;
+        let mut placements = HashMap::new();
+        let mut postponed = Vec::new();
+        let mut considered = 0;
+        while considered < ROUND_EVENTS || self.is_empty() {
+            let Some(index) = self.unsent.pop_front() else { break };
+            considered += 1;
+
+            let aggregate = aggregate_of(&events[index]);
+            let mut unordered = Placement::Anywhere;
+            let latest = match self.order {
+                Order::Any => &mut unordered,
+                Order::PerAggregate if self.stopped.contains(&aggregate) => {
+                    report.set(index, Err(PublishError::deferred()));
+                    continue;
+                }
+                Order::PerAggregate => placements.entry(aggregate).or_insert(Placement::Anywhere),
+            };
+
+            match self.place(index, *latest, follows_stream_changes) {
+                Ok(Placement::LaterRound) => {
+                    *latest = Placement::LaterRound;
+                    postponed.push(index);
+                }
+                Ok(placement) => *latest = placement,
+                Err(error) => self.fail(index, error, report),
+            }
+        }
+
+        for index in postponed.into_iter().rev() {
+            self.unsent.push_front(index);
+        }
+    }
+
+    /// Adds an event to the round if the placement of its `previous` event allows that, and returns its own placement.
+    ///
+    /// Groups fail independently, so an aggregate's events in one round must share a group.
+    fn place(
+        &mut self,
+        index: usize,
+        previous: Placement,
+        follows_stream_changes: bool,
+    ) -> Result<Placement, PublishError> {
+        let required_group = match previous {
+            Placement::Anywhere => None,
+            Placement::Group(group) => Some(group),
+            Placement::LaterRound => return Ok(Placement::LaterRound),
+        };
+
+        let events = self.events;
+        let stream = stream_of(self.template, &events[index])
+            .map_err(|error| PublishError::new(ErrorKind::Rejected, error.to_string()))?;
+        let entry = Entry::new(&events[index], self.config)?;
+
+        let group = match required_group {
+            None => self.round.group_with_room(stream, &entry),
+            Some(group) if self.round.groups[group].stream != stream => {
+                return if follows_stream_changes { Ok(Placement::LaterRound) } else { Err(PublishError::deferred()) };
+            }
+            Some(group) if !self.round.groups[group].has_room(&entry) => return Ok(Placement::LaterRound),
+            Some(group) => group,
+        };
+        self.round.groups[group].push(index, entry);
+        Ok(Placement::Group(group))
+    }
+
+    /// Reports an event's failure, and stops its aggregate.
+    fn fail(&mut self, index: usize, error: PublishError, report: &mut PublishReport) {
+        let events = self.events;
+        self.stopped.insert(aggregate_of(&events[index]));
+        report.set(index, Err(error));
+    }
+}
+
+fn aggregate_of(event: &Envelope) -> Aggregate<'_> {
+    (event.aggregate_type.as_str(), event.aggregate_id.as_str())
 }
 
 /// The order in which a batch's events must be stored.
@@ -126,94 +249,33 @@ impl<'a> Group<'a> {
         self.indexes.push(index);
     }
 
-    fn report_failed(&self, result: &Appended, report: &mut PublishReport) {
-        let Some(error) = &result.error else { return };
-        for index in self.indexes.iter().skip(result.stored) {
-            report.set(*index, Err(error.clone()));
-        }
-    }
-
-    fn report_stored(&self, result: &Appended, report: &mut PublishReport) {
+    /// Adds the index and the receipt of each stored entry.
+    fn collect_stored(&self, result: &Appended, stored: &mut Vec<(usize, Receipt)>) {
         for (position, index) in self.indexes.iter().take(result.stored).enumerate() {
             let is_duplicate = result.duplicates.binary_search(&position).is_ok();
             let receipt = if is_duplicate { Receipt::duplicate() } else { Receipt::confirmed() };
-            report.set(*index, Ok(receipt));
+            stored.push((*index, receipt));
         }
     }
 }
 
-/// Builds the groups of a batch. A group is identified by its position in `groups`.
-struct Planner<'a, 'c> {
-    template: &'a TopicTemplate,
-    config: &'c RedisConfig,
+/// The groups that are sent together. A group is identified by its position in `groups`.
+#[derive(Default)]
+struct Round<'a> {
     groups: Vec<Group<'a>>,
     /// The newest group of each stream.
     newest_groups: HashMap<Cow<'a, str>, usize>,
 }
 
-impl<'a> Planner<'a, '_> {
-    fn plan_unordered(&mut self, events: &'a [Envelope], report: &mut PublishReport) {
-        for (index, event) in events.iter().enumerate() {
-            if let Err(error) = self.add_anywhere(index, event) {
-                report.set(index, Err(error));
-            }
-        }
-    }
-
-    /// Groups fail independently, so an aggregate's events must share one. Those that do not fit into it or belong to
-    /// another stream are deferred.
-    fn plan_per_aggregate(&mut self, events: &'a [Envelope], report: &mut PublishReport) {
-        let mut placements = HashMap::with_capacity(events.len());
-        for (index, event) in events.iter().enumerate() {
-            let aggregate = (&event.aggregate_type, &event.aggregate_id);
-            let placement = placements.entry(aggregate).or_insert(Placement::Anywhere);
-
-            let added = match *placement {
-                Placement::Anywhere => self.add_anywhere(index, event),
-                Placement::Only(group) => self.add_to(group, index, event),
-                Placement::Nowhere => Err(PublishError::deferred()),
-            };
-            match added {
-                Ok(group) => *placement = Placement::Only(group),
-                Err(error) => {
-                    report.set(index, Err(error));
-                    *placement = Placement::Nowhere;
-                }
-            }
-        }
-    }
-
-    /// Adds an event to its stream's newest group, or to a new one if that is full. Returns the group.
-    fn add_anywhere(&mut self, index: usize, event: &'a Envelope) -> Result<usize, PublishError> {
-        let (stream, entry) = self.encode(event)?;
-
-        let group = match self.newest_groups.get(&*stream) {
-            Some(&newest) if self.groups[newest].has_room(&entry) => newest,
-            _ => self.start_group(stream),
-        };
-        self.groups[group].push(index, entry);
-        Ok(group)
-    }
-
-    /// Adds an event to `group` and returns that, or else defers the event.
-    fn add_to(&mut self, group: usize, index: usize, event: &'a Envelope) -> Result<usize, PublishError> {
-        let (stream, entry) = self.encode(event)?;
-        if self.groups[group].stream != stream || !self.groups[group].has_room(&entry) {
-            return Err(PublishError::deferred());
+impl<'a> Round<'a> {
+    /// Returns the stream's newest group, or starts another if that is full.
+    fn group_with_room(&mut self, stream: Cow<'a, str>, entry: &Entry<'_>) -> usize {
+        if let Some(&newest) = self.newest_groups.get(&*stream)
+            && self.groups[newest].has_room(entry)
+        {
+            return newest;
         }
 
-        self.groups[group].push(index, entry);
-        Ok(group)
-    }
-
-    /// Returns an event's stream and entry.
-    fn encode(&self, event: &'a Envelope) -> Result<(Cow<'a, str>, Entry<'a>), PublishError> {
-        let stream = stream_of(self.template, event)
-            .map_err(|error| PublishError::new(ErrorKind::Rejected, error.to_string()))?;
-        Ok((stream, Entry::new(event, self.config)?))
-    }
-
-    fn start_group(&mut self, stream: Cow<'a, str>) -> usize {
         let group = self.groups.len();
         self.newest_groups.insert(stream.clone(), group);
         self.groups.push(Group { stream, entries: Vec::new(), indexes: Vec::new(), bytes: 0 });
@@ -221,14 +283,13 @@ impl<'a> Planner<'a, '_> {
     }
 }
 
-/// Where an aggregate's next event can go.
+/// Where an aggregate's latest event has gone, which is also where its next one must go.
 #[derive(Clone, Copy)]
 enum Placement {
+    /// The aggregate has no event in this round.
     Anywhere,
-    /// The group that holds the aggregate's earlier events.
-    Only(usize),
-    /// An earlier event is not sent, so the later ones must wait.
-    Nowhere,
+    Group(usize),
+    LaterRound,
 }
 
 #[cfg(test)]
@@ -237,8 +298,11 @@ mod tests {
 
     use super::*;
 
-    /// Plans events given as aggregate and stream, and returns the indexes of each group and of the deferred events.
-    fn plan(events: &[(&str, &str)], in_order: bool) -> (Vec<Vec<usize>>, Vec<usize>) {
+    /// The indexes of each group of each round, and of the deferred events.
+    type Plan = (Vec<Vec<Vec<usize>>>, Vec<usize>);
+
+    /// Plans events given as aggregate and stream. Each round after the first starts at `elapsed`.
+    fn plan(events: &[(&str, &str)], order: Order, elapsed: Duration) -> Plan {
         let events: Vec<_> = events
             .iter()
             .map(|(aggregate, stream)| NewEvent::new("order", *aggregate, *stream, Payload::raw_json("{}")))
@@ -247,26 +311,42 @@ mod tests {
         let config = RedisConfig::new("redis://localhost", "{event_type}");
         let (_, template) = config.validate().unwrap();
         let mut report = PublishReport::unfilled(events.len());
-        let order = if in_order { Order::PerAggregate } else { Order::Any };
-        let batch = Batch::plan(&events, order, &template, &config, &mut report);
+
+        let mut batch = Batch::plan(&events, order, &template, &config, &mut report);
+        let mut rounds = Vec::new();
+        while !batch.is_empty() {
+            let groups = std::mem::take(&mut batch.round).groups;
+            rounds.push(groups.into_iter().map(|group| group.indexes).collect());
+            batch.plan_round(elapsed, &mut report);
+        }
+
         let outcomes = report.into_outcomes(events.len());
         let deferred = (0..events.len()).filter(|at| outcomes[*at].as_ref().is_err_and(PublishError::is_deferred));
-        (batch.groups.into_iter().map(|group| group.indexes).collect(), deferred.collect())
+        (rounds, deferred.collect())
     }
 
     #[test]
-    fn ordered_aggregate_stops_at_its_first_event_for_another_stream() {
+    fn ordered_aggregate_needs_a_round_for_each_stream_until_the_time_is_up() {
         let events = [("a", "x"), ("b", "y"), ("a", "x"), ("a", "y"), ("a", "x"), ("b", "y")];
-        assert_eq!(plan(&events, true), (vec![vec![0, 2], vec![1, 5]], vec![3, 4]));
-        assert_eq!(plan(&events, false), (vec![vec![0, 2, 4], vec![1, 3, 5]], vec![]));
+        let first = vec![vec![0, 2], vec![1, 5]];
+
+        let in_time = plan(&events, Order::PerAggregate, Duration::ZERO);
+        assert_eq!(in_time, (vec![first.clone(), vec![vec![3]], vec![vec![4]]], vec![]));
+        let late = plan(&events, Order::PerAggregate, MAX_TIME_FOR_STREAM_CHANGES);
+        assert_eq!(late, (vec![first, vec![vec![3]]], vec![4]));
+
+        let unordered = plan(&events, Order::Any, Duration::ZERO);
+        assert_eq!(unordered, (vec![vec![vec![0, 2, 4], vec![1, 3, 5]]], vec![]));
     }
 
     #[test]
-    fn ordered_aggregate_never_spans_two_groups() {
+    fn ordered_aggregate_never_spans_two_groups_of_a_round() {
         let mut events = vec![("a", "x"); MAX_GROUP_ENTRIES];
         events.extend([("b", "x"), ("a", "x")]);
-        let (groups, deferred) = plan(&events, true);
-        assert_eq!(groups, [(0..MAX_GROUP_ENTRIES).collect::<Vec<_>>(), vec![MAX_GROUP_ENTRIES]]);
-        assert_eq!(deferred, [MAX_GROUP_ENTRIES + 1]);
+        let (rounds, deferred) = plan(&events, Order::PerAggregate, MAX_TIME_FOR_STREAM_CHANGES);
+
+        let first: Vec<Vec<usize>> = vec![(0..MAX_GROUP_ENTRIES).collect(), vec![MAX_GROUP_ENTRIES]];
+        assert_eq!(rounds, [first, vec![vec![MAX_GROUP_ENTRIES + 1]]]);
+        assert!(deferred.is_empty());
     }
 }

@@ -77,25 +77,25 @@ impl RedisPublisher {
 
     async fn publish_batch(&self, events: &[Envelope], order: Order) -> PublishReport {
         let mut report = PublishReport::unfilled(events.len());
-        let batch = Batch::plan(events, order, &self.template, &self.config, &mut report);
+        let mut batch = Batch::plan(events, order, &self.template, &self.config, &mut report);
         if batch.is_empty() {
             return report;
         }
 
-        if let Err(error) = self.send(&batch, &mut report).await {
+        if let Err(error) = self.send(&mut batch, &mut report).await {
             batch.fail_remaining(&error, &mut report);
         }
         report
     }
 
-    async fn send(&self, batch: &Batch<'_>, report: &mut PublishReport) -> Result<(), PublishError> {
+    async fn send(&self, batch: &mut Batch<'_>, report: &mut PublishReport) -> Result<(), PublishError> {
         let is_closed = self.is_closed.read().await;
         if *is_closed {
             return Err(closed());
         }
 
         let connection = self.pool.take_for_appending(&self.config).await?;
-        let result = timeout(self.config.timeout, batch.send(&connection, &self.config, report))
+        let result = timeout(self.config.timeout, batch.send(&connection, report))
             .await
             .unwrap_or_else(|_| Err(timed_out(ErrorKind::Unconfirmed, self.config.timeout)));
         self.pool.release(connection, &result);
@@ -120,6 +120,10 @@ impl Publisher for RedisPublisher {
             .with_publish_duration(2 * self.config.timeout, "timeout", "2 × timeout");
         if self.config.deduplicates() {
             capabilities = capabilities.deduplicating();
+        }
+        // The server's `appendfsync` is not known yet and can change, so assume its default, `everysec`.
+        if self.config.wait_aof {
+            capabilities = capabilities.acknowledging_periodically();
         }
         // With pipelining, the relay splits a batch into two concurrent calls. That does not pay if each call must wait
         // for the disk or for replicas.

@@ -60,7 +60,7 @@ fn message(mut entry: Entry) -> Arrived {
 #[async_trait]
 impl PublisherHarness for Harness {
     fn claims(&self) -> Capabilities {
-        Capabilities::CAUTIOUS.deduplicating().with_max_event_bytes(MAX_MESSAGE_BYTES)
+        Capabilities::CAUTIOUS.deduplicating().acknowledging_periodically().with_max_event_bytes(MAX_MESSAGE_BYTES)
     }
 
     async fn publisher(&self) -> Arc<dyn Publisher> {

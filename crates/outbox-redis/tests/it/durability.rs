@@ -1,5 +1,6 @@
 //! Waiting for the append-only file and for replicas, including for resent events.
 
+use std::fs::OpenOptions;
 use std::time::Duration;
 
 use outbox_core::{Envelope, ErrorKind, Publisher as _};
@@ -8,7 +9,7 @@ use outbox_fixtures::redis::{command, private_server_with};
 use outbox_redis::RedisConfig;
 
 use crate::fixture::{
-    assert_error, assert_refused, connect, duplicates, events, ids, new_config, publish, run, stored_ids,
+    assert_error, assert_refused, connect, duplicates, event, events, ids, new_config, publish, run, stored_ids,
 };
 
 /// The timeout of calls that must fail. The server waits for half of it.
@@ -32,6 +33,10 @@ async fn assert_resend_is_unconfirmed(config: &RedisConfig, sent: &[Envelope]) {
     .await;
 }
 
+async fn has_entries(url: &str, stream: &str, count: usize) -> bool {
+    command::<usize>(url, &["XLEN", stream]).await == count
+}
+
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn wait_aof_acknowledges_only_synced_events() {
     let server = private_server_with(&["--appendfsync", "no"]);
@@ -41,6 +46,62 @@ async fn wait_aof_acknowledges_only_synced_events() {
     assert_resend_is_unconfirmed(&config, &sent).await;
     run(&url, "CONFIG SET appendfsync always").await;
     assert_eq!(duplicates(&connect(config), &sent).await, [true]);
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn large_batch_shares_one_wait_and_stops_only_the_aggregate_that_fails() {
+    let server = private_server_with(&[]);
+    let url = server.url();
+    run(&url, "SET bad text").await;
+    let publisher = connect(new_config(&url, "{event_type}"));
+    publisher.check().await.unwrap();
+    run(&url, "CONFIG RESETSTAT").await;
+
+    let healthy = events(3500);
+    let mut sent = vec![event("2", "bad")];
+    sent.extend(healthy.iter().cloned());
+    sent.push(event("2", "placed"));
+    let outcomes = publish(&publisher, &sent).await;
+
+    assert_error(outcomes[0].as_ref().unwrap_err(), ErrorKind::Misconfigured, Some("bad"), "WRONGTYPE");
+    assert!(outcomes[1..=healthy.len()].iter().all(Result::is_ok));
+    assert!(outcomes.last().unwrap().as_ref().unwrap_err().is_deferred());
+    assert_eq!(stored_ids(&url, "placed").await, ids(&healthy));
+    let statistics: String = command(&url, &["INFO", "commandstats"]).await;
+    assert!(statistics.contains("cmdstat_waitaof:calls=1,"), "{statistics}");
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn waiting_batch_delays_no_other_call_and_keeps_its_order_if_the_server_loses_its_tail() {
+    let mut server = private_server_with(&["--appendfsync", "no"]);
+    let (url, sent) = (server.url(), events(3500));
+    let publisher = connect(new_config(&url, "{event_type}"));
+    let file = server.dir().join("appendonlydir/appendonly.aof.1.incr.aof");
+
+    // The server never syncs, so both calls wait until it crashes.
+    let other = async {
+        until(|| has_entries(&url, "placed", sent.len())).await;
+        publish(&publisher, &[event("2", "other")]).await
+    };
+    let crash = async {
+        until(|| has_entries(&url, "other", 1)).await;
+        server.kill9().unwrap();
+    };
+    let (outcomes, other_outcomes, ()) = tokio::join!(publish(&publisher, &sent), other, crash);
+    for outcome in outcomes.iter().chain(&other_outcomes) {
+        assert_eq!(outcome.as_ref().unwrap_err().kind(), ErrorKind::Unconfirmed);
+    }
+
+    let file = OpenOptions::new().write(true).open(file).unwrap();
+    file.set_len(file.metadata().unwrap().len() / 2).unwrap();
+    server.set_arguments(&[]);
+    server.start_again().unwrap();
+    let kept = stored_ids(&url, "placed").await.len();
+    assert!((1..sent.len()).contains(&kept), "{kept} entries survived");
+
+    let were_kept: Vec<bool> = (0..sent.len()).map(|index| index < kept).collect();
+    assert_eq!(duplicates(&publisher, &sent).await, were_kept);
+    assert_eq!(stored_ids(&url, "placed").await, ids(&sent));
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
