@@ -11,6 +11,15 @@ use outbox_core::{Capabilities, ConfigError, Envelope, Errors, Filter, Publisher
 
 const MIB: usize = 1024 * 1024;
 
+const DEFAULT_WINDOW: usize = 2000;
+
+/// The default window of a route with long calls. One half waits for the broker while the other is deleted, so an
+/// aggregate can send 60,000 events per second. Redis needs most of that second to append them.
+pub(crate) const LONG_CALL_WINDOW: usize = 120_000;
+
+/// The normal duration of a long call at most: it may just miss a sync, and wait for a slow one.
+pub(crate) const LONG_CALL: Duration = Duration::from_secs(3);
+
 /// The longest route name that the `buckets` table accepts.
 const MAX_NAME_BYTES: usize = 63;
 
@@ -52,6 +61,10 @@ pub struct RouteConfig {
     // A backlog read is one that the route makes while it is behind.
     /// The maximum number of events that were passed to the publisher and are not yet deleted from the outbox. It also
     /// bounds duplicates after a crash. Default 2000.
+    ///
+    /// If the publisher [acknowledges periodically](Capabilities::acknowledges_periodically), as Redis does, the route
+    /// raises that default to 120,000, unless it was set with [`with_window`](Self::with_window). Half of the window,
+    /// in events and in bytes, then replaces the smaller limits on a publish call, and is queued for the next call.
     pub window: usize,
     /// The byte limit of the in-flight window. Default 64 MiB.
     pub window_bytes: usize,
@@ -75,6 +88,10 @@ pub struct RouteConfig {
     /// How long shutdown waits for broker acknowledgements. Default 20 s.
     pub shutdown_grace: Duration,
 
+    /// Whether `window` was chosen, even if it equals the default.
+    pub(crate) is_window_set: bool,
+    /// Whether the publisher acknowledges periodically, so that each call should carry all that it can.
+    pub(crate) has_long_calls: bool,
     /// The most concurrent requests for each of these topics. It replaces the publisher's `max_requests_per_topic`.
     pub(crate) topic_concurrency: BTreeMap<String, usize>,
     /// Set if several events may share a request.
@@ -119,7 +136,7 @@ impl RouteConfig {
             blame_after: Duration::from_secs(24 * 3600),
             publish_timeout: Duration::from_secs(30),
             probe_max: Duration::from_secs(2),
-            window: 2000,
+            window: DEFAULT_WINDOW,
             window_bytes: 64 * MIB,
             batch_size: 1000,
             max_batch_bytes: 16 * MIB,
@@ -129,6 +146,8 @@ impl RouteConfig {
             lease: Duration::from_secs(15),
             full_sweep_interval: Duration::from_secs(60),
             shutdown_grace: Duration::from_secs(20),
+            is_window_set: false,
+            has_long_calls: false,
             topic_concurrency: BTreeMap::new(),
             destination_id: None,
             grouping: None,
@@ -142,6 +161,14 @@ impl RouteConfig {
     #[must_use]
     pub const fn with_large_batches(self) -> Self {
         self.with_window(6_000).with_batch_size(1_500).with_queue_events(12_000)
+    }
+
+    /// Sets [`Self::window`].
+    #[must_use]
+    pub const fn with_window(mut self, window: usize) -> Self {
+        self.window = window;
+        self.is_window_set = true;
+        self
     }
 
     /// Sets which events the route matches.
@@ -184,7 +211,6 @@ impl RouteConfig {
         with_blame_after(blame_after: Duration);
         with_publish_timeout(publish_timeout: Duration);
         with_probe_max(probe_max: Duration);
-        with_window(window: usize);
         with_window_bytes(window_bytes: usize);
         with_batch_size(batch_size: usize);
         with_max_batch_bytes(max_batch_bytes: usize);
@@ -194,6 +220,34 @@ impl RouteConfig {
         with_lease(lease: Duration);
         with_full_sweep_interval(full_sweep_interval: Duration);
         with_shutdown_grace(shutdown_grace: Duration);
+    }
+
+    /// Applies the settings that follow from the route's publisher.
+    pub(crate) fn adapt_to(&mut self, capabilities: Capabilities) {
+        if self.grouping.is_none() {
+            self.grouping = Grouping::of_requests(capabilities);
+        }
+
+        self.has_long_calls = capabilities.acknowledges_periodically;
+        if self.has_long_calls && !self.is_window_set && self.window == DEFAULT_WINDOW {
+            self.window = LONG_CALL_WINDOW;
+        }
+    }
+
+    /// The events of a full long call, or zero if the route has no long calls.
+    pub(crate) const fn long_call_events(&self) -> usize {
+        if self.has_long_calls { self.window / 2 } else { 0 }
+    }
+
+    /// The bytes of a full long call, or zero if the route has no long calls.
+    pub(crate) const fn long_call_bytes(&self) -> usize {
+        if self.has_long_calls { self.window_bytes / 2 } else { 0 }
+    }
+
+    /// The window to which a route with long calls falls back after a failure. Events that were in flight during
+    /// repeated failures are tested one call each, which would take days for a whole window.
+    pub(crate) fn cautious_window(&self) -> usize {
+        if self.has_long_calls { self.window.min(DEFAULT_WINDOW) } else { self.window }
     }
 
     /// Whether an event that fails permanently is blocked, rather than dead-lettered.
@@ -252,7 +306,7 @@ impl RouteConfig {
 
         let counts_with_maximum = [
             ("batch_size", self.batch_size, 10_000),
-            ("window", self.window, 100_000),
+            ("window", self.window, 200_000),
             ("queue_events", self.queue_events, 1_000_000),
         ];
         for (field, value, max) in counts_with_maximum {
@@ -344,7 +398,7 @@ pub(crate) struct Grouping {
 
 impl Grouping {
     /// Returns the grouping for a publisher whose requests carry several events, such as a webhook with batches.
-    pub(crate) fn of_requests(capabilities: Capabilities) -> Option<Self> {
+    fn of_requests(capabilities: Capabilities) -> Option<Self> {
         let size = capabilities.max_events_per_request.filter(|size| *size > 1)?;
         Some(Self { size, rules: Arc::new(FullRequests) })
     }

@@ -15,7 +15,7 @@ use crate::registry::Chains;
 /// The limit on the events that are read ahead and on those in flight. Handlers need far fewer than a broker does.
 const BUFFER_BYTES: usize = 16 * 1024 * 1024;
 
-/// The largest `window`, the number of events in flight, that a route accepts.
+/// The largest `window`, the number of events in flight, that a consumer chooses by itself.
 const MAX_WINDOW: usize = 100_000;
 
 /// The most events in a shared transaction, unless the user has set a group size. Without one, only batch handlers and

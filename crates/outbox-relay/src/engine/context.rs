@@ -45,7 +45,7 @@ impl<'a> Context<'a> {
             rng: fastrand::Rng::with_seed(seed),
             queue: Queue::new(config, now),
             window: Window::new(config.window, config.window_bytes),
-            recovery: Recovery::new(config.window),
+            recovery: Recovery::new(config.cautious_window()),
             quota: Quota::unshared(),
             backoff: StoreBackoff::default(),
             store_ready_at: now,
@@ -67,7 +67,12 @@ impl<'a> Context<'a> {
 
         let budget =
             Load { events: quota.event_limit(config.queue_events), bytes: quota.byte_limit(config.queue_bytes) };
-        queue.resize(budget, quota.byte_limit(config.max_batch_bytes), self.now);
+        queue.resize(budget, quota.byte_limit(config.max_batch_bytes), long_call_within(quota, config), self.now);
+    }
+
+    /// The size of a full long call, or zero if the route has no long calls.
+    pub(super) fn long_call(&self) -> Load {
+        long_call_within(&self.quota, self.config)
     }
 
     /// When the backoff after a failed store call ends. Until then, only lease renewals are sent to the store.
@@ -123,4 +128,8 @@ impl<'a> Context<'a> {
         self.queue.forget(event.id());
         self.recovery.record_finished(event.id());
     }
+}
+
+fn long_call_within(quota: &Quota, config: &RouteConfig) -> Load {
+    Load { events: quota.event_limit(config.long_call_events()), bytes: quota.byte_limit(config.long_call_bytes()) }
 }

@@ -82,6 +82,11 @@ impl Recovery {
         !self.crashed.is_empty()
     }
 
+    /// Whether the owners of some bucket have crashed repeatedly, and its count has yet to be reset.
+    pub(super) fn is_crash_looping(&self) -> bool {
+        !self.crash_looping.is_empty()
+    }
+
     /// The buckets whose events must now be published one at a time, to find the event that crashes the relay.
     pub(super) fn suspect_buckets(&self) -> Buckets {
         if self.tests_left == 0 { Buckets::NONE } else { self.crash_looping }

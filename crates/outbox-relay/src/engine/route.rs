@@ -25,7 +25,6 @@ use super::quota::Quota;
 use super::report::ProblemSource;
 use super::task::{RunError, pause};
 use super::yielding::Yielding;
-use crate::config::Grouping;
 use crate::telemetry::{Reporter, RouteHealth};
 use crate::{PollWakeup, RouteConfig};
 
@@ -70,10 +69,7 @@ impl Route {
         tenant: Option<Tenant>,
     ) -> Self {
         // A publisher that panics here does so again when the route runs, which reports the panic as an error.
-        if config.grouping.is_none() {
-            config.grouping =
-                catch_unwind(AssertUnwindSafe(|| publisher.capabilities())).ok().and_then(Grouping::of_requests);
-        }
+        config.adapt_to(catch_unwind(AssertUnwindSafe(|| publisher.capabilities())).unwrap_or_default());
 
         let wakeup = Box::new(PollWakeup::new(config.poll_interval));
         let is_one_of_many_outboxes = tenant.is_some();

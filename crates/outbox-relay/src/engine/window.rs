@@ -14,8 +14,8 @@ use super::event::BoxedEvent;
 pub(super) struct Window {
     max_events: usize,
     max_bytes: usize,
-    /// The current limit on active events: halved when the destination throttles, and raised by one for each
-    /// acknowledgement, up to `max_events`.
+    /// The current limit on active events: halved when the destination throttles, lowered when a long call fails, and
+    /// raised by one for each acknowledgement, up to `max_events`.
     allowed: usize,
     events: usize,
     bytes: usize,
@@ -140,8 +140,15 @@ impl Window {
         self.allowed = (self.allowed / 2).max(1);
     }
 
-    pub(super) fn raise_limit(&mut self) {
-        self.allowed = (self.allowed + 1).min(self.max_events);
+    pub(super) fn lower_limit_to(&mut self, events: usize) {
+        self.allowed = self.allowed.min(events);
+    }
+
+    /// Raises the limit by one, unless it has reached `ceiling`.
+    pub(super) fn raise_limit(&mut self, ceiling: usize) {
+        if self.allowed < ceiling.min(self.max_events) {
+            self.allowed += 1;
+        }
     }
 }
 
@@ -193,7 +200,9 @@ mod tests {
         assert_eq!(window.free_events(), 4);
         (0..5).for_each(|_| window.halve_limit());
         assert_eq!(window.free_events(), 1, "at zero, no acknowledgement could raise it");
-        (0..20).for_each(|_| window.raise_limit());
+        (0..20).for_each(|_| window.raise_limit(5));
+        assert_eq!(window.free_events(), 5);
+        (0..20).for_each(|_| window.raise_limit(usize::MAX));
         assert_eq!(window.free_events(), 8);
     }
 

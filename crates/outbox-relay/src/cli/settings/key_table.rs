@@ -241,7 +241,7 @@ pub(crate) const KEYS: &[Key] = &[
         "window",
         Kind::Number,
         Field::Count(|route| &mut route.window),
-        "Maximum events in flight (sent but not yet deleted), 1 to 100,000. This bounds duplicates after a crash. The relay shrinks the window under backpressure. Low values limit throughput when latency is high. The default on a Kafka route is 6,000.",
+        "Maximum events in flight (sent but not yet deleted), 1 to 200,000. This bounds duplicates after a crash. The relay shrinks the window under backpressure. Low values limit throughput when latency is high. The default on a Kafka route is 6,000, and on a [Redis route](../brokers/redis.md#throughput) 120,000.",
     ),
     field_key(
         RELAY_OR_ROUTE,
@@ -255,14 +255,14 @@ pub(crate) const KEYS: &[Key] = &[
         "batch_size",
         Kind::Number,
         Field::Count(|route| &mut route.batch_size),
-        "Maximum events per publish call and per read, 1 to 10,000. Backlog reads fetch up to five times as many. The default on a Kafka route is 1,500.",
+        "Maximum events per publish call and per read, 1 to 10,000. Backlog reads fetch up to five times as many. The default on a Kafka route is 1,500. On a Redis route, a call may take half of `window`.",
     ),
     field_key(
         RELAY_OR_ROUTE,
         "max_batch_bytes",
         Kind::Size,
         Field::Size(|route| &mut route.max_batch_bytes),
-        "Maximum bytes per publish call and per read, at least 1B. A larger event is sent in its own batch.",
+        "Maximum bytes per publish call and per read, at least 1B. A larger event is sent in its own batch. On a Redis route, a call may take half of `window_bytes`.",
     ),
     field_key(
         RELAY_OR_ROUTE,

@@ -18,6 +18,7 @@ use super::path::{KeyPath, Scope};
 use super::raw::Raw;
 use super::resolve::ParsedEntry;
 use crate::admin::failure::problem::InvalidInput;
+use crate::config::LONG_CALL_WINDOW;
 use crate::{OnDead, Ordering, RouteConfig};
 
 /// Merges `[[route]]` over `[relay]` over the defaults, then validates the result.
@@ -39,6 +40,7 @@ pub(super) fn read(lookup: &Lookup<'_>, route: Option<Scope>, problems: &mut Vec
     for key in KEYS {
         let Some(field) = key.field else { continue };
         let Some((path, parsed)) = effective_value(lookup, route, key) else { continue };
+        config.is_window_set |= key.name == "window";
         if let Err(problem) = set_field(&mut config, field, &parsed.value) {
             report_once(problems, lookup.problem(path, problem));
         }
@@ -53,9 +55,13 @@ pub(super) fn read(lookup: &Lookup<'_>, route: Option<Scope>, problems: &mut Vec
     config
 }
 
-/// The [`defaults`] of a route, with an empty name.
+/// The settings with which a route runs if no key changes them, with an empty name.
 pub(super) fn defaults_of(merged: &MergedValues, route: Scope) -> RouteConfig {
-    defaults(merged, Some(route), String::new())
+    let config = defaults(merged, Some(route), String::new());
+
+    // The engine raises the window by itself, when it sees the publisher.
+    let has_long_calls = has_only_broker(merged, Some(route), "redis") && !turns_off_wait_aof(merged, route);
+    if has_long_calls { config.with_window(LONG_CALL_WINDOW) } else { config }
 }
 
 /// The settings of a route before any key is applied. They depend on its brokers.
@@ -70,9 +76,24 @@ fn defaults(merged: &MergedValues, route: Option<Scope>, name: String) -> RouteC
 
     // Kafka routes get larger batches by default. All of a route's destinations and their queues share its settings, so
     // this applies only if the route has no other broker.
+    if has_only_broker(merged, route, "kafka") { config.with_large_batches() } else { config }
+}
+
+fn has_only_broker(merged: &MergedValues, route: Option<Scope>, broker: &str) -> bool {
     let tables: Vec<_> = merged.broker_tables.keys().filter(|table| Some(table.scope.whole_route()) == route).collect();
-    let has_only_kafka = !tables.is_empty() && tables.iter().all(|table| table.name == "kafka");
-    if has_only_kafka { config.with_large_batches() } else { config }
+    !tables.is_empty() && tables.iter().all(|table| table.name == broker)
+}
+
+/// Whether one of the route's Redis tables has `wait_aof = false`.
+fn turns_off_wait_aof(merged: &MergedValues, route: Scope) -> bool {
+    merged.values.iter().any(|(path, entry)| {
+        let is_off = match &entry.raw {
+            Raw::Boolean(is_on) => !is_on,
+            Raw::Untyped(text) | Raw::UrlOption(text) => text == "false",
+            _ => false,
+        };
+        is_off && path.key == "route.redis.wait_aof" && path.scope().map(Scope::whole_route) == Some(route)
+    })
 }
 
 /// Returns how far the webhook key `timeout` is set above its default. If the route has several webhooks, the largest

@@ -56,11 +56,12 @@ impl<'a> Batcher<'a> {
         // If one call took every ready key, the relay and the broker would take turns to wait for each other. A split
         // sends only half of the keys, so that the relay can prepare one batch while the broker handles the other.
         let is_split = (self.capabilities.pipelines_batches || self.was_full_of_few_keys) && calls.in_flight() == 0;
+        let long_call = cx.long_call();
 
         BatchLimits {
-            max_events: calls.max_events(cx, cx.config.batch_size),
+            max_events: calls.max_events(cx, cx.config.batch_size.max(long_call.events)),
             max_keys: if is_split { ready_keys.div_ceil(2).max(MIN_SPLIT_BATCH) } else { usize::MAX },
-            max_bytes: cx.window.free_bytes().min(cx.config.max_batch_bytes),
+            max_bytes: cx.window.free_bytes().min(cx.config.max_batch_bytes.max(long_call.bytes)),
             first_may_exceed_bytes: cx.window.active_events() == 0,
         }
     }

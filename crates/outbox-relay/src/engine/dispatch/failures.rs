@@ -86,6 +86,10 @@ impl BatchFailures {
         self.note_failed_topic(remedy, &error);
         record_for_relay_health(sender, &in_flight.event, remedy, &error);
 
+        if matches!(remedy, Remedy::PauseDestination | Remedy::HandleLostAck) {
+            cx.window.lower_limit_to(cx.config.cautious_window());
+        }
+
         match remedy {
             Remedy::CountAttempt => sender.store(in_flight, StoreAction::CountAttempt(error)),
             Remedy::FailPermanently => fail_permanently(cx, sender, in_flight, &error),

@@ -211,6 +211,9 @@ fn may_send(sender: &Sender<'_>, grant: LeaseGrant, event: &Event) -> bool {
 /// The event that caused the crash was in flight at the time, and relays send the oldest events first. So it is enough
 /// to test as many events as can have been in flight.
 fn record_survival(cx: &mut Context<'_>, sender: &Sender<'_>, survived: &Event) {
+    // If the search misses the event, the next one must be able to cover all that is in flight during the next crash.
+    cx.window.lower_limit_to(cx.config.cautious_window());
+
     let tests_needed = max_events_in_flight(cx, sender, survived);
 
     // The destination may be a consumer, with a handler for each event type. Each handler then needs that many tests.

@@ -10,6 +10,7 @@ use super::failures::BatchFailures;
 use super::sender::Sender;
 use super::trace::trace;
 use super::{LOG_TARGET, hints, pauses};
+use crate::config::LONG_CALL;
 use crate::engine::command::{Published, Purpose, StoreAction};
 use crate::engine::context::Context;
 use crate::engine::event::Event;
@@ -73,20 +74,28 @@ fn on_outcomes(
 
 fn on_acks(cx: &mut Context<'_>, sender: &mut Sender<'_>, acks: Vec<(InFlight, Receipt)>, failures: &BatchFailures) {
     // Rendering a topic allocates, so this is done for only one event of the call.
-    if let Some((first, _)) = acks.first() {
-        record_that_relay_delivers(sender, &first.event);
-    }
+    let Some((first, _)) = acks.first() else { return };
+    record_that_relay_delivers(sender, &first.event);
+
+    let window_ceiling = window_ceiling(cx, &first.event);
 
     for (in_flight, receipt) in acks {
         LiveCounters::increment(&cx.reporter.counters.duplicates_reported, usize::from(receipt.duplicate));
         LiveCounters::increment(&cx.reporter.counters.dropped, usize::from(receipt.dropped));
 
         sender.destination.record_ack(cx.now);
-        cx.window.raise_limit();
+        cx.window.raise_limit(window_ceiling);
         record_that_topic_works(cx, sender, &in_flight.event, failures);
 
         sender.store(in_flight, StoreAction::Settle);
     }
+}
+
+/// How far an acknowledgement may raise a lowered window. Larger calls could time out if this one was slow, and could
+/// hide an event that crashes the relay among too many others.
+fn window_ceiling(cx: &Context<'_>, acked: &Event) -> usize {
+    let was_slow = acked.call.started_at.is_some_and(|started| cx.now > started + LONG_CALL);
+    if was_slow || cx.recovery.is_crash_looping() { cx.config.cautious_window() } else { cx.config.window }
 }
 
 /// Ends the destination's streak of failures, which could otherwise make this relay leave its events to another.

@@ -1,11 +1,13 @@
 //! Decides whether the queue has space for another read, and makes space if slow aggregates block reads for too long.
 //!
-//! Only the queue's active events count. An event that does not fit is spilled.
+//! Only the queue's active events count. An event that does not fit is spilled. A route with long calls has space for
+//! one such call in addition, so that it reads the next while it waits for the broker.
 
 use tokio::time::Instant;
 
 use super::size::FetchSize;
 use super::stall::Stall;
+use crate::config::LONG_CALL;
 use crate::engine::context::Context;
 
 /// What the fetch stage knows about the space in the queue.
@@ -52,7 +54,9 @@ impl QueueSpace {
 
         // While nothing can be published, spilling would not help any aggregate.
         if can_publish && !fits_whole_read(cx, size) {
-            self.stall.get_or_insert(Stall::new(cx.queue.active().events, cx.now));
+            // A long call keeps the queue from draining, which says nothing about its aggregates.
+            let since = if cx.config.has_long_calls { cx.now + LONG_CALL } else { cx.now };
+            self.stall.get_or_insert(Stall::new(cx.queue.active().events, since));
         } else {
             self.stall = None;
         }
@@ -106,12 +110,14 @@ impl Space {
 }
 
 fn fits_whole_read(cx: &Context<'_>, size: &FetchSize) -> bool {
+    let events = cx.queue.active().events.saturating_sub(cx.long_call().events);
+
     // `size` assumes the full limits. If the process serves many outboxes, this one has only a fraction of them, so
     // each of its events counts that many times.
-    let weighted_events = cx.queue.active().events.saturating_mul(cx.quota.divisor());
+    let weighted_events = events.saturating_mul(cx.quota.divisor());
     has_free_bytes(cx) && size.needs_more(weighted_events)
 }
 
 fn has_free_bytes(cx: &Context<'_>) -> bool {
-    cx.queue.active().bytes < cx.quota.byte_limit(cx.config.max_batch_bytes)
+    cx.queue.active().bytes.saturating_sub(cx.long_call().bytes) < cx.quota.byte_limit(cx.config.max_batch_bytes)
 }

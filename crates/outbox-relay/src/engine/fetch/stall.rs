@@ -20,8 +20,8 @@ pub(super) struct Stall {
 }
 
 impl Stall {
-    pub(super) const fn new(queued: usize, now: Instant) -> Self {
-        Self { since: now, queued: Some(queued) }
+    pub(super) const fn new(queued: usize, since: Instant) -> Self {
+        Self { since, queued: Some(queued) }
     }
 
     pub(super) fn deadline(self) -> Instant {

@@ -193,6 +193,7 @@ impl World {
             lease: RouteConfig::MIN_LEASE,
             full_sweep_interval: Duration::from_secs(5),
             reads_after_failure: seed.is_multiple_of(5),
+            has_long_calls: seed.is_multiple_of(7),
             ..RouteConfig::new("orders")
         };
         let mut capabilities = Capabilities::CAUTIOUS;

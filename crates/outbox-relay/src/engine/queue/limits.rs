@@ -36,22 +36,27 @@ pub(super) struct Limits {
     /// The limit for the events of all stuck keys.
     budget: Load,
     pub(super) max_key_bytes: usize,
+    /// The size of a full long call, which even a single key must be able to fill. Zero without long calls.
+    long_call: Load,
     /// Whether the last batch held several events of some key.
     has_ordered_batches: bool,
 }
 
 impl Limits {
     pub(super) fn new(config: &RouteConfig) -> Self {
+        let long_call = Load { events: config.long_call_events(), bytes: config.long_call_bytes() };
         Self {
             budget: Load { events: config.queue_events, bytes: config.queue_bytes },
-            max_key_bytes: max_key_bytes(config.max_batch_bytes),
+            max_key_bytes: max_key_bytes(config.max_batch_bytes, long_call),
+            long_call,
             has_ordered_batches: false,
         }
     }
 
-    pub(super) fn resize(&mut self, budget: Load, batch_bytes: usize) {
+    pub(super) fn resize(&mut self, budget: Load, batch_bytes: usize, long_call: Load) {
         self.budget = budget;
-        self.max_key_bytes = max_key_bytes(batch_bytes);
+        self.max_key_bytes = max_key_bytes(batch_bytes, long_call);
+        self.long_call = long_call;
     }
 
     /// Records that a batch has taken this many events from this many keys.
@@ -82,7 +87,7 @@ impl Limits {
         }
 
         let divisor = if self.has_ordered_batches { ORDERED_BATCH_READ_AHEAD_DIVISOR } else { READ_AHEAD_DIVISOR };
-        (self.budget.events / divisor).max(BASE_EVENT_LIMIT)
+        (self.budget.events / divisor).max(BASE_EVENT_LIMIT).max(self.long_call.events)
     }
 
     /// How many events an aggregate's key may hold after a reload that asked for `requested` of them.
@@ -117,6 +122,9 @@ impl Limits {
     /// Whether the key has so few events queued that its spilled ones should be reloaded now.
     pub(super) fn is_running_low(&self, entry: &KeyEntry, spill: &SpillTracker) -> bool {
         let can_publish = !entry.state.is_stuck() && !entry.awaits_write_back;
+        if can_publish && self.lacks_part_of_long_call(entry, spill) {
+            return true;
+        }
         if !can_publish || entry.bytes > low_watermark(self.max_key_bytes) {
             return false;
         }
@@ -132,14 +140,21 @@ impl Limits {
         is_low || lasts_only_for_the_read || cannot_fill_batch_handler
     }
 
+    /// Whether the key has yet to queue its part of the next long call, which the spilled aggregates divide equally.
+    fn lacks_part_of_long_call(&self, entry: &KeyEntry, spill: &SpillTracker) -> bool {
+        entry.events.len() < self.long_call.events / spill.aggregate_count().max(1)
+            && spill.has_ordered_batches(entry.aggregate)
+            && !self.has_used_part_of_bytes(entry, spill)
+    }
+
     /// The byte limit of a reload, which fills a key from its low watermark to its limit.
     pub(super) fn max_reload_bytes(&self) -> usize {
         self.max_key_bytes - low_watermark(self.max_key_bytes)
     }
 }
 
-fn max_key_bytes(batch_bytes: usize) -> usize {
-    (batch_bytes / KEY_BYTES_DIVISOR).max(1)
+fn max_key_bytes(batch_bytes: usize, long_call: Load) -> usize {
+    (batch_bytes / KEY_BYTES_DIVISOR).max(long_call.bytes).max(1)
 }
 
 /// A key is reloaded when it is down to a quarter of its limit.

@@ -200,8 +200,8 @@ impl Queue {
     }
 
     /// Changes the memory limits, and spills the stuck keys that no longer fit.
-    pub(super) fn resize(&mut self, budget: Load, batch_bytes: usize, now: Instant) {
-        self.memory.limits.resize(budget, batch_bytes);
+    pub(super) fn resize(&mut self, budget: Load, batch_bytes: usize, long_call: Load, now: Instant) {
+        self.memory.limits.resize(budget, batch_bytes, long_call);
         self.evictor.enforce_budget(&mut self.keys, &mut self.memory, now);
     }
 

@@ -8,6 +8,7 @@ pub(super) fn capabilities(mut one: Capabilities, other: Capabilities) -> Capabi
     one.deduplicates &= other.deduplicates;
     one.reports_duplicates &= other.reports_duplicates;
     one.pipelines_batches &= other.pipelines_batches;
+    one.acknowledges_periodically &= other.acknowledges_periodically;
     one.topics_are_handlers &= other.topics_are_handlers;
 
     one.max_event_bytes = lower(one.max_event_bytes, other.max_event_bytes);

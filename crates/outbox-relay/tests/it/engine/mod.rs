@@ -20,6 +20,7 @@ mod idle;
 mod liveness;
 mod load_shedding;
 mod logging;
+mod long_calls;
 mod metrics;
 mod observers;
 mod on_dead;

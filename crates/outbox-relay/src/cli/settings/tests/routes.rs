@@ -207,6 +207,26 @@ fn kafka_route_has_larger_defaults_unless_a_key_is_set() {
     assert_eq!(keys.map(shown), [None, Some("6000"), Some("1000"), None]);
 }
 
+#[test]
+fn route_that_waits_for_syncs_has_a_larger_window_unless_one_is_set() {
+    let text = format!("{DATABASE}[[route]]\n[route.redis]\nurl = 'redis://localhost'\n");
+    let load = |flags: &[&str]| load_text_for(&text, &[], flags, &["redis"]).unwrap();
+
+    let shown = |flags: &[&str]| {
+        let settings = load(flags);
+        settings.effective_values.iter().find(|shown| shown.key == "route[0].window").map(|shown| shown.value.clone())
+    };
+    assert_eq!(shown(&[]).as_deref(), Some("120000"));
+    assert_eq!(shown(&["route.0.redis.wait_aof=false"]), None);
+
+    let in_force = |flags: &[&str]| {
+        let mut config = load(flags).outboxes[0].routes[0].config.clone();
+        config.adapt_to(outbox_core::Capabilities::CAUTIOUS.acknowledging_periodically());
+        config.window
+    };
+    assert_eq!([in_force(&[]), in_force(&["relay.window=2000"])], [120_000, 2_000]);
+}
+
 #[cfg(feature = "webhook")]
 #[test]
 fn timeouts_of_a_route_follow_its_webhook_unless_they_are_set() {

@@ -317,6 +317,11 @@ impl SpillTracker {
         self.aggregates.get(&aggregate)?.demand.handler_batch_size()
     }
 
+    /// Whether the aggregate has spilled events, and its last batch took several of its events.
+    pub(super) fn has_ordered_batches(&self, aggregate: AggregateHash) -> bool {
+        self.aggregates.get(&aggregate).is_some_and(|entry| entry.demand.has_ordered_batches())
+    }
+
     /// Records how many of the aggregate's events a batch took, and its [handler's size](Self::handler_batch_size).
     pub(super) fn record_batch(&mut self, aggregate: AggregateHash, events: usize, handler_batch_size: Option<usize>) {
         if let Some(entry) = self.aggregates.get_mut(&aggregate) {
