@@ -134,7 +134,7 @@ const SCENARIOS: &[Scenario] = &[
     },
     Scenario {
         name: "redis",
-        about: "Redis Streams throughput, with 10,000 aggregates and with one",
+        about: "Redis Streams throughput, and the cost of waiting for the disk",
         run: |settings, servers| Box::pin(brokers::redis::run(settings, servers)),
     },
     Scenario {

@@ -29,6 +29,7 @@ pub(crate) struct Servers {
     kafka: OnceCell<Kafka>,
     sqs: OnceCell<Sqs>,
     redis: OnceCell<Redis>,
+    redis_everysec: OnceCell<Redis>,
 }
 
 impl Servers {
@@ -83,6 +84,14 @@ impl Servers {
         get_or_start(&self.redis, || {
             redis::download(&progress)?;
             Redis::start()
+        })
+    }
+
+    /// Returns Redis 8 itself, which syncs its append-only file once per second.
+    pub(crate) fn redis_everysec(&self) -> Outcome<&Redis> {
+        get_or_start(&self.redis_everysec, || {
+            let arguments = vec!["--appendfsync".to_owned(), "everysec".to_owned()];
+            Redis::start_from(redis::download_redis(&progress)?, redis::Options { tls: None, arguments })
         })
     }
 

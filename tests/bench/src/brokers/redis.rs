@@ -1,4 +1,4 @@
-//! Redis Streams throughput, with 10,000 aggregates and with one.
+//! Redis Streams throughput, against the client alone and against a relay that does not wait for the disk.
 
 use std::sync::Arc;
 
@@ -9,13 +9,13 @@ use outbox_redis::redis::Pipeline;
 use outbox_redis::redis::aio::MultiplexedConnection;
 use outbox_redis::{RedisConfig, RedisPublisher};
 use outbox_services::process::Identity;
-use outbox_services::redis::{Binary, Redis};
+use outbox_services::redis::Redis;
 
 use super::{ABOUT, Destination, PIPELINED, Sender, check_count, measure_run, pipeline};
 use crate::Outcome;
 use crate::backlog::Backlog;
 use crate::relay::Drain;
-use crate::report::{Contestant, Report};
+use crate::report::{Case, Contestant, Report};
 use crate::servers::Servers;
 use crate::settings::Settings;
 
@@ -26,31 +26,63 @@ const NAME: &str = "bench";
 const PIPELINES: usize = 2;
 
 const DETAILS: &str = "\
-The relay deduplicates by event ID, which the baseline does not.
-The server is Valkey, and syncs its append-only file before each reply.";
+The relay deduplicates by event ID, which that baseline does not.
+With `appendfsync everysec`, the baseline is the relay with `wait_aof = false`.
+With its default settings, the relay raises the window to 120,000.";
 
-const CONTESTANTS: [Contestant; 4] = [
+const ALWAYS: Case = Case { name: "always", about: "Valkey with `appendfsync always`" };
+const EVERYSEC: Case = Case { name: "everysec", about: "Redis 8 with `appendfsync everysec`" };
+
+const ON_ALWAYS: [Contestant; 4] = [
     Contestant::new("relay_10000", "this relay, 10,000 aggregates").against(&["client_10000"]),
     Contestant::new("client_10000", "redis-rs alone, pipelined `XADD`, 10,000 aggregates"),
     Contestant::new("relay_1", "this relay, one aggregate").against(&["client_1"]),
     Contestant::new("client_1", "redis-rs alone, pipelined `XADD`, one aggregate"),
 ];
 
+const ON_EVERYSEC: [Contestant; 6] = [
+    Contestant::new("wait_10000", "default settings, 10,000 aggregates").against(&["nowait_10000"]),
+    Contestant::new("nowait_10000", "`wait_aof = false`, 10,000 aggregates"),
+    Contestant::new("wait_50", "default settings, 50 aggregates").against(&["nowait_50"]),
+    Contestant::new("nowait_50", "`wait_aof = false`, 50 aggregates"),
+    Contestant::new("wait_1", "default settings, one aggregate").against(&["nowait_1"]),
+    Contestant::new("nowait_1", "`wait_aof = false`, one aggregate"),
+];
+
+/// A drain with `everysec` takes whole seconds, so its backlog is this many times as large.
+const EVERYSEC_BACKLOGS: i64 = 3;
+
 pub(crate) async fn run(settings: &Settings, servers: &Servers) -> Outcome<Report> {
     let mut report = Report::new("Redis Streams", format!("{ABOUT}\n{DETAILS}"));
-    let server = servers.redis()?;
-    report.record_setting("Valkey", Binary::find()?.version);
     let backlog = Backlog { events: settings.events(100_000), aggregates: 10_000, payload: settings.payload(300) };
     let drain = Drain::ordered(settings, servers, backlog, &mut report).await?;
     // The number of aggregates varies by contestant.
     report.settings.retain(|(name, _)| *name != "aggregates");
-    let run_one = async |name: &'static str| {
-        let (sender, aggregates) = name.split_once('_').ok_or("unknown contestant")?;
-        let sender = if sender == "relay" { Sender::Relay } else { Sender::Client(PIPELINED) };
-        let drain = Drain { backlog: Backlog { aggregates: aggregates.parse()?, ..backlog }, ..drain };
-        measure_run(Stream::connect(server).await, sender, &drain).await
+    report.record_setting("events with everysec", EVERYSEC_BACKLOGS * backlog.events);
+
+    let on_always = ON_ALWAYS.map(|contestant| Contestant { case: Some(ALWAYS), ..contestant });
+    let on_everysec = ON_EVERYSEC.map(|contestant| Contestant { case: Some(EVERYSEC), ..contestant });
+    if on_always.iter().any(|contestant| contestant.is_selected(settings)) {
+        report.record_setting("Valkey", servers.redis()?.version());
+    }
+    if on_everysec.iter().any(|contestant| contestant.is_selected(settings)) {
+        report.record_setting("Redis", servers.redis_everysec()?.version());
+    }
+
+    let run_one = async |contestant: Contestant| {
+        let (sender, aggregates) = contestant.name.split_once('_').ok_or("unknown contestant")?;
+        let (server, events) = if contestant.case == Some(EVERYSEC) {
+            (servers.redis_everysec()?, EVERYSEC_BACKLOGS * backlog.events)
+        } else {
+            (servers.redis()?, backlog.events)
+        };
+
+        let stream = Stream::connect(server, sender != "nowait").await;
+        let sender = if sender == "client" { Sender::Client(PIPELINED) } else { Sender::Relay };
+        let drain = Drain { backlog: Backlog { events, aggregates: aggregates.parse()?, ..backlog }, ..drain };
+        measure_run(stream, sender, &drain).await
     };
-    report.run_rounds(settings, CONTESTANTS.to_vec(), run_one).await?;
+    report.run_rounds_by_case(settings, on_always.into_iter().chain(on_everysec).collect(), run_one).await?;
     Ok(report)
 }
 
@@ -59,18 +91,19 @@ struct Stream {
     url: String,
     connection: MultiplexedConnection,
     broker: Option<Identity>,
+    wait_aof: bool,
 }
 
 impl Stream {
-    async fn connect(server: &Redis) -> Self {
+    async fn connect(server: &Redis, wait_aof: bool) -> Self {
         let url = server.url();
-        Self { connection: client(&url).await, url, broker: server.process() }
+        Self { connection: client(&url).await, url, broker: server.process(), wait_aof }
     }
 }
 
 impl Destination for Stream {
     fn publisher(&self) -> Outcome<Arc<dyn Publisher>> {
-        Ok(Arc::new(RedisPublisher::connect(RedisConfig::new(&self.url, NAME))?))
+        Ok(Arc::new(RedisPublisher::connect(RedisConfig::new(&self.url, NAME).with_wait_aof(self.wait_aof))?))
     }
 
     fn broker(&self) -> Option<Identity> {

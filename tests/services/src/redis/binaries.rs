@@ -16,6 +16,10 @@ const OLDEST_REDIS: u32 = 7;
 /// The download's directory in the cache.
 const PREFIX: &str = "valkey";
 
+/// The major version of Redis itself that [`download_redis`] provides.
+const REDIS_MAJOR: u32 = 8;
+const REDIS_PROGRAM: &str = "redis-server";
+
 /// A `valkey-server` or `redis-server` executable.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Binary {
@@ -32,15 +36,17 @@ impl Binary {
     /// Fails if no server is found.
     pub fn find() -> Result<Self> {
         let downloaded = cache::base_dir().join(PREFIX).join("bin").join(PROGRAM);
-        let is_recent =
-            |redis: &Self| redis.version.split('.').next().and_then(|major| major.parse().ok()) >= Some(OLDEST_REDIS);
-        let redis = || installed("redis-server").filter_map(Self::at).find(is_recent);
+        let redis = || installed(REDIS_PROGRAM).filter_map(Self::at).find(|redis| redis.major() >= Some(OLDEST_REDIS));
         installed(PROGRAM).chain([downloaded]).find_map(Self::at).or_else(redis).ok_or_else(|| {
             ServiceError::new(format!(
                 "Valkey is not installed: set {URL_VARIABLE} to a running server (enough for tests without a private \
                  server), or put `{PROGRAM}` on the PATH, or run `cargo xtask services up`"
             ))
         })
+    }
+
+    fn major(&self) -> Option<u32> {
+        self.version.split('.').next()?.parse().ok()
     }
 
     /// Reads the version from output such as `Valkey server v=9.1.0 sha=30d80890:0`.
@@ -66,4 +72,24 @@ pub fn download(progress: &dyn Fn(&str)) -> Result<Binary> {
         ServiceError::new(format!("Valkey could not be downloaded ({advice}): {error}"))
     })?;
     Binary::find()
+}
+
+/// Installs Redis 8 from conda-forge, unless it is installed. With `appendfsync everysec`, it keeps a `WAITAOF` waiting
+/// about ten times as long as Valkey 9 does.
+///
+/// # Errors
+/// Fails if Redis 8 is not installed and `micromamba` cannot download it.
+pub fn download_redis(progress: &dyn Fn(&str)) -> Result<Binary> {
+    let target = cache::make_base_dir()?.join(format!("redis-{REDIS_MAJOR}"));
+    let find = || {
+        let paths = installed(REDIS_PROGRAM).chain([target.join("bin").join(REDIS_PROGRAM)]);
+        paths.filter_map(Binary::at).find(|redis| redis.major() == Some(REDIS_MAJOR))
+    };
+    if let Some(binary) = find() {
+        return Ok(binary);
+    }
+
+    progress(&format!("Redis {REDIS_MAJOR}: downloading with micromamba"));
+    conda(&[&format!("{REDIS_PROGRAM}={REDIS_MAJOR}")], &target)?;
+    find().ok_or_else(|| ServiceError::new(format!("the download has no `{REDIS_PROGRAM}` that runs")))
 }

@@ -7,7 +7,7 @@ mod binaries;
 mod server;
 mod shared;
 
-pub use binaries::{Binary, download};
+pub use binaries::{Binary, download, download_redis};
 pub use server::{Options, Redis, Tls};
 pub use shared::{shared, shared_or_skip};
 

@@ -58,7 +58,15 @@ impl Redis {
     /// # Errors
     /// As [`Redis::start`].
     pub fn start_with(options: Options) -> Result<Self> {
-        let mut redis = Self { binary: Binary::find()?, options, server: Server::new(&SPEC)?, port: free_port()? };
+        Self::start_from(Binary::find()?, options)
+    }
+
+    /// Like [`Redis::start_with`], with this executable.
+    ///
+    /// # Errors
+    /// Fails if the server does not start. The message includes the end of the log.
+    pub fn start_from(binary: Binary, options: Options) -> Result<Self> {
+        let mut redis = Self { binary, options, server: Server::new(&SPEC)?, port: free_port()? };
         redis.start_again()?;
         Ok(redis)
     }
@@ -76,6 +84,12 @@ impl Redis {
     #[must_use]
     pub fn port(&self) -> u16 {
         self.port
+    }
+
+    /// The server's version, such as `9.1.0`.
+    #[must_use]
+    pub fn version(&self) -> &str {
+        &self.binary.version
     }
 
     /// The server's log file.
