@@ -267,7 +267,8 @@ impl WebhookPublisher {
         }
 
         // Retries would keep the connection open, although a new one may lead to another server that works.
-        if outcome.is_err()
+        if let Err(error) = &outcome
+            && !is_fault_of_content(end, error)
             && let Some(connection) = &connection
         {
             retire(connection);
@@ -519,6 +520,18 @@ impl PublishCall {
 
     fn record_first_connect_error(&self, error: &PublishError) {
         self.connect_error.lock().get_or_insert_with(|| error.clone());
+    }
+}
+
+/// Whether the response objects to what the request contained, so that any other server would give it too.
+fn is_fault_of_content(end: RequestEnd, error: &PublishError) -> bool {
+    let blames_event = matches!(error.kind(), ErrorKind::Failed | ErrorKind::Rejected) && !error.is_ambiguous();
+
+    match end {
+        RequestEnd::Responded { status: 422, .. } => true,
+        RequestEnd::Responded { status: 400..=499, .. } => blames_event,
+        // A server that has lost its database often answers 500.
+        _ => false,
     }
 }
 

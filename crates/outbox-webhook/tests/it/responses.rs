@@ -4,7 +4,7 @@ use std::time::{Duration, Instant};
 
 use outbox_core::{ErrorKind, PublishError, Publisher};
 use outbox_fixtures::publishing::{LONG_TIMEOUT, until};
-use outbox_webhook::WebhookPublisher;
+use outbox_webhook::{Responses, WebhookPublisher};
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use tokio::net::TcpListener;
 
@@ -227,7 +227,7 @@ async fn malformed_or_truncated_response_is_reported_as_unconfirmed() {
 }
 
 #[tokio::test]
-async fn connection_is_not_used_again_after_an_error_response() {
+async fn connection_is_not_used_again_after_an_error_that_the_server_may_have_caused() {
     let receiver = Receiver::start().await;
     let publisher = publisher(receiver.url("/"));
 
@@ -235,5 +235,24 @@ async fn connection_is_not_used_again_after_an_error_response() {
         receiver.respond_to_all(Reply::status(status));
         publish_one(&publisher, &event(1)).await.unwrap_err();
         assert!(receiver.connections() >= requests, "{status}");
+    }
+}
+
+#[tokio::test]
+async fn connection_stays_open_if_the_event_is_at_fault() {
+    const REQUESTS: usize = 40;
+    let _stopped = stop_clock();
+
+    for (responses, status) in [(Responses::Webhook, 422), (Responses::Handler, 422), (Responses::Handler, 400)] {
+        let receiver = Receiver::start().await;
+        receiver.respond_to_all(Reply::text(status, "no such customer"));
+        let publisher = WebhookPublisher::connect(config(receiver.url("/")).with_responses(responses)).unwrap();
+
+        for _ in 0..REQUESTS {
+            publish_one(&publisher, &event(1)).await.unwrap_err();
+        }
+
+        // A request opens another connection if the previous one has yet to return to the pool.
+        assert!(receiver.connections() < REQUESTS / 2, "{status}: {}", receiver.connections());
     }
 }
