@@ -259,12 +259,9 @@ impl FailedBatch {
     /// Whether its messages may still wait at the broker. If another replica has taken them, this one may get no batch
     /// with which to prove itself.
     fn may_be_waiting(&self, lag: Option<u64>) -> bool {
-        match lag {
-            None => true,
-            Some(0) => false,
-            // From then on, the stall check tells a stuck subscription from one that other replicas serve.
-            Some(_) => self.at.elapsed() < STALL_TIMEOUT,
-        }
+        // A message that waits is delivered again, and renews the failure. After this long without one, the stall check
+        // tells a stuck subscription from one that other replicas serve. That needs the lag, which may never be known.
+        lag != Some(0) && self.at.elapsed() < STALL_TIMEOUT
     }
 }
 

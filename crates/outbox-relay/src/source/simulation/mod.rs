@@ -6,11 +6,12 @@ mod on_postgres;
 mod parts;
 
 use std::collections::BTreeMap;
+use std::sync::atomic::Ordering::Relaxed;
 use std::sync::{Arc, MutexGuard};
 use std::time::Duration;
 
 use outbox_core::wire::Received;
-use outbox_core::{Delivery, EventId, NewEvent, Payload, Position};
+use outbox_core::{Delivery, EventId, NewEvent, Payload, Position, Subscriber};
 use outbox_fixtures::tier::workload;
 use outbox_pg::inbox::JumpKind;
 use outbox_testkit::memory::MemoryLog;
@@ -18,7 +19,7 @@ use tokio::task::JoinSet;
 use tokio_util::sync::CancellationToken;
 use uuid::Uuid;
 
-use self::parts::{Network, Record, RemoteSubscriber, SimulatedDatabase, World, elapse};
+use self::parts::{BlindSubscriber, Network, Record, RemoteSubscriber, SimulatedDatabase, World, elapse};
 use super::admission::Gate;
 use super::decoder::Decoder;
 use super::intake::Intake;
@@ -85,11 +86,17 @@ impl Run {
     }
 
     fn replica(&self, replica: usize, is_stuck: bool) -> Replica {
-        let name = format!("group `test` of topic `{}` at {}", self.partitions, self.address);
         let inner = self.broker.subscriber(self.starts_from_now);
+        let subscriber =
+            RemoteSubscriber { network: self.network.clone(), replica, inner, is_stuck, is_rewound: false };
+        self.replica_with(replica, Box::new(subscriber))
+    }
+
+    fn replica_with(&self, replica: usize, subscriber: Box<dyn Subscriber>) -> Replica {
+        let name = format!("group `test` of topic `{}` at {}", self.partitions, self.address);
         let health = Arc::new(SubscriptionHealth::new("test", None));
         let intake = Intake::new(
-            Box::new(RemoteSubscriber { network: self.network.clone(), replica, inner, is_stuck, is_rewound: false }),
+            subscriber,
             Arc::new(Gate { decoder: Decoder::new(None, None, None), admission: None }),
             fastrand::u64(1..6),
             Box::new(SimulatedDatabase { network: self.network.clone(), replica, subscription: name.clone() }),
@@ -383,6 +390,24 @@ async fn subscriber_that_silently_receives_nothing_is_an_error_unless_a_peer_rec
     let _peer = run.replica(1, false);
     elapse(Duration::from_secs(20)).await;
     assert_eq!(stuck.health.problem(), None);
+}
+
+#[tokio::test(start_paused = true)]
+async fn failed_acknowledgement_without_a_known_lag_is_a_problem_only_while_its_message_returns() {
+    let run = Run::new(false);
+    let subscriber = BlindSubscriber::default();
+    let has_message = Arc::clone(&subscriber.has_message);
+    has_message.store(true, Relaxed);
+    let replica = run.replica_with(0, Box::new(subscriber));
+
+    for _ in 0..2 * STALL_TIMEOUT.as_secs() / 10 {
+        elapse(Duration::from_secs(10)).await;
+        assert!(replica.health.problem().unwrap().contains("may not delete"));
+    }
+
+    has_message.store(false, Relaxed);
+    elapse(STALL_TIMEOUT + Duration::from_secs(10)).await;
+    assert_eq!(replica.health.problem(), None);
 }
 
 #[tokio::test(start_paused = true)]

@@ -1,16 +1,21 @@
 //! A database that can lose commits, and a network that delays and loses calls and responses.
 
 use std::collections::BTreeMap;
+use std::sync::atomic::AtomicBool;
+use std::sync::atomic::Ordering::Relaxed;
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use async_trait::async_trait;
+use outbox_core::wire::Received;
 use outbox_core::{
     Coverage, Delivery, Envelope, ErrorKind, EventId, NewEvent, Payload, Position, Progress, PublishError, Span, Start,
     SubscribeError, Subscriber,
 };
 use outbox_pg::inbox::{HandledType, Jump, Mark, Marks};
 use outbox_testkit::memory::{Backup, MemoryStore};
+use tokio::time::Instant;
+use uuid::Uuid;
 
 use crate::HandlerError;
 use crate::source::admission::Gate;
@@ -326,6 +331,45 @@ impl Subscriber for RemoteSubscriber {
 
     fn set_start(&mut self, start: Start) {
         self.inner.set_start(start);
+    }
+}
+
+/// A subscriber that may neither delete nor count its messages, like an SQS role with only `sqs:ReceiveMessage`.
+#[derive(Debug, Default)]
+pub(super) struct BlindSubscriber {
+    /// Cleared once another replica has deleted the queue's only message.
+    pub(super) has_message: Arc<AtomicBool>,
+    hidden_until: Option<Instant>,
+    has_receipt: bool,
+}
+
+impl BlindSubscriber {
+    const VISIBILITY_TIMEOUT: Duration = Duration::from_secs(30);
+}
+
+#[async_trait]
+impl Subscriber for BlindSubscriber {
+    async fn receive(&mut self, _: usize) -> Result<Vec<Delivery>, SubscribeError> {
+        let is_hidden = self.hidden_until.is_some_and(|until| Instant::now() < until);
+        self.has_receipt = self.has_message.load(Relaxed) && !is_hidden;
+        if !self.has_receipt {
+            elapse(Duration::from_secs(1)).await;
+            return Ok(Vec::new());
+        }
+
+        self.hidden_until = Some(Instant::now() + Self::VISIBILITY_TIMEOUT);
+        let event = NewEvent::new("order", "1", "placed", Payload::raw_json("1"));
+        Ok(vec![Delivery::Event(Received::new(EventId::from_uuid(Uuid::from_u128(1)), event))])
+    }
+
+    async fn acknowledge(&mut self) -> Result<(), SubscribeError> {
+        if self.has_receipt { Err(SubscribeError::new("may not delete")) } else { Ok(()) }
+    }
+
+    async fn close(&mut self) {}
+
+    async fn progress(&mut self) -> Result<Progress, SubscribeError> {
+        Err(SubscribeError::new("may not count"))
     }
 }
 
