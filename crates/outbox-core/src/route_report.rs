@@ -56,7 +56,7 @@ pub struct RouteReport {
     /// The destination's health check passes despite the fault, as with a webhook that answers 401.
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     pub is_refused: bool,
-    /// The relay leaves the route's buckets to other relays, because of its fault.
+    /// The relay leaves the route's buckets to other relays, because of its fault or because it is shutting down.
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     pub has_yielded: bool,
     /// The relay also leaves the buckets of its other routes, so that one with different routes can take over.

@@ -5,7 +5,7 @@
 //!
 //! - are new, or overdue with their renewal. Otherwise a crash-looping relay would take buckets from healthy ones and
 //!   not publish them.
-//! - have yielded, because they cannot deliver or their process is busier.
+//! - have yielded, because they cannot deliver, are shutting down or their process is busier.
 //!
 //! A renewal is also how relays exchange information. Each stores its state with its lease, and reads the others'.
 

@@ -167,6 +167,13 @@ impl Lease {
         self.rebalance.poll(cx, &self.owned)
     }
 
+    /// Treats all owned buckets as excess, because this relay is leaving.
+    pub(super) fn give_up_share(&mut self, cx: &mut Context<'_>) {
+        if self.buckets_to_release() != self.owned.buckets() {
+            self.rebalance.set_to_release(cx, self.owned.buckets());
+        }
+    }
+
     /// Handles the response to a request for more buckets, and returns the buckets gained.
     pub(super) fn on_buckets_acquired(
         &mut self,

@@ -107,7 +107,7 @@ impl Rebalance {
     }
 
     /// Sets the excess buckets. The queue drops their events.
-    fn set_to_release(&mut self, cx: &mut Context<'_>, buckets: Buckets) {
+    pub(super) fn set_to_release(&mut self, cx: &mut Context<'_>, buckets: Buckets) {
         self.to_release = buckets;
         cx.queue.set_buckets_to_release(buckets);
     }

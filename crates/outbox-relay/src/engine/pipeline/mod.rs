@@ -9,7 +9,8 @@
 //!
 //! The stages share a `Context`, which holds the time, the queue, the window and the store's backoff.
 //!
-//! A pipeline that must stop, for example to yield, starts no new work and waits for the calls in flight.
+//! A pipeline that must stop, for example to yield, starts no new work and waits for the calls in flight. During
+//! a shutdown, it meanwhile *hands over* the buckets that have no event in flight to the other relays.
 //!
 //! Dispatch publishes a crash suspect only after completion has stored its crash marker.
 
@@ -49,6 +50,8 @@ pub(super) struct Pipeline<'a> {
     announcements: Announcements,
     /// Set once the pipeline has begun to stop.
     stopping: Option<Stopping>,
+    /// Set once a shutdown has begun to release single buckets.
+    is_handing_over: bool,
 }
 
 impl<'a> Pipeline<'a> {
@@ -72,6 +75,7 @@ impl<'a> Pipeline<'a> {
             yielding,
             announcements: Announcements::default(),
             stopping: None,
+            is_handing_over: false,
         }
     }
 
@@ -158,7 +162,10 @@ impl<'a> Pipeline<'a> {
 
     /// Collects only the commands that keep the lease and finish the work that has begun.
     fn poll_while_stopping(&mut self, commands: &mut Vec<Command>) {
+        // The hand-over may make a renewal due, so it comes first.
+        self.poll_hand_over(commands);
         self.poll_renewal(commands);
+
         if self.is_store_ready() {
             self.poll_settle(commands);
             self.poll_write_backs(commands);
@@ -166,6 +173,30 @@ impl<'a> Pipeline<'a> {
 
         // Dispatch may have issued commands in reply to a response, before the pipeline began to stop.
         self.take_dispatch_commands(commands);
+    }
+
+    /// Releases the drained buckets, so that a slow call delays only the aggregates of its own buckets.
+    fn poll_hand_over(&mut self, commands: &mut Vec<Command>) {
+        if !self.should_hand_over() {
+            return;
+        }
+
+        // The other relays take more than their share only once a renewal has told them that this one wants none.
+        if !self.is_handing_over {
+            self.is_handing_over = true;
+            self.lease.renew_soon();
+        }
+
+        self.lease.give_up_share(&mut self.cx);
+        if self.is_store_ready() {
+            self.poll_release(commands);
+        }
+    }
+
+    /// Without a call in flight, the pipeline is about to end, and its route then releases all buckets at once.
+    fn should_hand_over(&self) -> bool {
+        let is_shutting_down = self.stopping.is_some_and(|stopping| stopping.reason() == Stop::Shutdown);
+        is_shutting_down && self.dispatch.calls_in_flight() > 0 && self.may_have_peers()
     }
 
     /// While the store backs off after a failure, it is not ready, and gets only lease renewals.
@@ -215,7 +246,10 @@ impl<'a> Pipeline<'a> {
 
     fn poll_rebalance(&mut self, commands: &mut Vec<Command>) {
         commands.extend(self.lease.poll_rebalance(&mut self.cx));
+        self.poll_release(commands);
+    }
 
+    fn poll_release(&mut self, commands: &mut Vec<Command>) {
         // A bucket is released once none of its events is in flight, so stop retrying rows that cannot be written.
         let to_release = self.lease.buckets_to_release();
         if !to_release.is_empty() {
@@ -411,6 +445,12 @@ impl<'a> Pipeline<'a> {
         report.awaits_handler = self.dispatch.awaits_handler();
 
         self.yielding.fill_in_report(&self.dispatch.health(self.cx.now), &mut report);
+
+        // A relay that is leaving takes no share, and is no substitute for one with a fault.
+        if self.is_handing_over {
+            report.has_yielded = true;
+            report.can_deliver = false;
+        }
         report
     }
 

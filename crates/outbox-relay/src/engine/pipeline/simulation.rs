@@ -289,6 +289,24 @@ fn unconfirmed(response: &Response) -> usize {
     }
 }
 
+/// Checks that only drained buckets are released, and that a shutdown keeps none of them from the other relays.
+fn check_releases(pipeline: &Pipeline<'_>, issued: &[Command]) {
+    let is_drained = |bucket| pipeline.cx.window.events_in_bucket(bucket) == 0;
+
+    for command in issued {
+        if let Command::ReleaseBuckets { released } = command {
+            assert!(released.buckets().iter().all(is_drained), "released a bucket with an event in flight");
+        }
+    }
+
+    let is_shutting_down = pipeline.stopping.is_some_and(|stopping| stopping.reason() == Stop::Shutdown);
+    let delays_peers = is_shutting_down && pipeline.dispatch.calls_in_flight() > 0 && pipeline.lease.relays() > 1;
+    if delays_peers && pipeline.is_store_ready() && !pipeline.lease.has_rebalance_call_in_flight() {
+        assert!(!pipeline.lease.ownership().buckets().iter().any(is_drained), "a shutdown keeps a drained bucket");
+        assert!(pipeline.route_report().has_yielded, "a shutdown keeps its share");
+    }
+}
+
 /// Simulates one relay process. Each poll of the future runs one step, so not polling it simulates a frozen process and
 /// dropping it simulates a crash.
 async fn relay(world: Rc<World>, link: Arc<Link>) {
@@ -344,7 +362,8 @@ async fn relay(world: Rc<World>, link: Arc<Link>) {
                 }
                 pipeline.handle(response, now);
             }
-            if world.fault(300) {
+            // A shutdown matters most while calls are in flight.
+            if world.fault(if pipeline.dispatch.calls_in_flight() > 0 { 100 } else { 300 }) {
                 pipeline.shut_down(now);
             }
             if now >= next_poll {
@@ -352,7 +371,11 @@ async fn relay(world: Rc<World>, link: Arc<Link>) {
                 pipeline.wake(now);
             }
             let (issued, locked) = (commands.len(), pipeline.cx.window.stuck_events());
-            if let Some(stop) = pipeline.poll(now, &mut commands) {
+            let stop = pipeline.poll(now, &mut commands);
+            // A release gives up deleting acknowledged events whose rows are locked, so each may be published again.
+            world.allow_duplicates(locked - pipeline.cx.window.stuck_events());
+            check_releases(&pipeline, &commands[issued..]);
+            if let Some(stop) = stop {
                 world.allow_duplicates(if stop == Stop::LeaseLost {
                     config.window
                 } else {
@@ -360,8 +383,6 @@ async fn relay(world: Rc<World>, link: Arc<Link>) {
                 });
                 return Poll::Ready(stop);
             }
-            // A rebalance gives up deleting acknowledged events whose rows are locked, so each may be published again.
-            world.allow_duplicates(locked - pipeline.cx.window.stuck_events());
             if world.is_replay {
                 commands[issued..].iter().for_each(|command| println!("{command:?}"));
             }

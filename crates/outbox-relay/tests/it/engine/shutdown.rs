@@ -57,6 +57,45 @@ async fn hanging_broker_delays_shutdown_only_by_the_grace_period() {
 }
 
 #[tokio::test(start_paused = true)]
+async fn hanging_call_keeps_only_its_own_bucket_from_the_other_relay_during_shutdown() {
+    let store = MemoryStore::new();
+    let (own_store, hold) = (store.another_relay(), Hold::new());
+    let answer = hold.clone();
+    let hanging = Arc::new(MemoryPublisher::new().with_script(move |_, _| Scripted::hold(&answer, Scripted::Confirm)));
+    let working = Arc::new(MemoryPublisher::new());
+    let leaving = run(config(), &own_store, &hanging);
+    leaving.status(|status| status.buckets == 64).await;
+    let staying = run(config(), &store, &working);
+    staying.status(|status| status.buckets == 32).await;
+
+    // Find an aggregate of the relay that leaves.
+    let mut stuck = 0;
+    loop {
+        insert(&store, [stuck]);
+        elapse(2 * SECOND).await;
+        if hanging.view(|view| view.in_flight()) > 0 {
+            break;
+        }
+        stuck += 1;
+    }
+    let before = working.delivered_ids().len();
+
+    leaving.request_shutdown();
+    let successor = insert(&store, [stuck])[0].id;
+    insert(&store, 1_000..1_200);
+    elapse(5 * SECOND).await;
+    assert_eq!(staying.health.status().buckets, 63);
+    assert!(working.delivered_ids().len() - before >= 190);
+    assert!(!working.delivered_ids().contains(&successor));
+
+    hold.release();
+    leaving.stop().await;
+    settled(&store).await;
+    assert_eq!((hanging.delivered_ids().len(), working.delivered_ids().len() - before), (1, 201));
+    staying.stop().await;
+}
+
+#[tokio::test(start_paused = true)]
 async fn shutdown_completes_during_a_database_outage() {
     let store = MemoryStore::new();
     let publisher = Arc::new(MemoryPublisher::new());
