@@ -214,6 +214,8 @@ impl WebhookPublisher {
     /// Sends the events in batches, one request at a time, for as long as another request may start.
     async fn send_batches(&self, events: &[Envelope], call: &PublishCall, sizes: &Mutex<BatchSizes>) -> PublishReport {
         let mut batch = Batch::new(events, &self.encoding);
+        batch.rotate(&sizes.lock());
+
         loop {
             let Some((outgoing, events)) = batch.next_request(&sizes.lock()) else { break };
 

@@ -7,4 +7,5 @@ mod hung_connections;
 mod injected_defects;
 mod long_outages;
 mod outages;
+mod refused_batches;
 mod relay_kills;

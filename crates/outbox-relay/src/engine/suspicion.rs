@@ -6,8 +6,15 @@ pub(super) struct Suspicion {
     /// Consecutive lost acknowledgements.
     lost_acks: u8,
     has_failed_probe: bool,
-    has_panicked: bool,
     has_failed_on_topic: bool,
+    /// Why the event shares no request with others.
+    singled_out: Option<SingledOut>,
+}
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+enum SingledOut {
+    Failed,
+    Panicked,
 }
 
 impl Suspicion {
@@ -38,7 +45,12 @@ impl Suspicion {
 
     /// Records that the publisher panicked on a batch that contained the event.
     pub(super) fn record_panic(&mut self) {
-        self.has_panicked = true;
+        self.singled_out = Some(SingledOut::Panicked);
+    }
+
+    /// Records that the event has failed by itself, and would therefore probably fail any group that it joined.
+    pub(super) fn record_own_failure(&mut self) {
+        self.singled_out.get_or_insert(SingledOut::Failed);
     }
 
     /// Whether the event lost two acknowledgements in a row, so that it may be what breaks the connection.
@@ -54,7 +66,7 @@ impl Suspicion {
 
     /// Whether the event needs its own batch, because it may be what makes the publisher panic.
     pub(super) fn has_panicked(&self) -> bool {
-        self.has_panicked
+        self.singled_out == Some(SingledOut::Panicked)
     }
 
     /// Whether a pause of the event's topic applies to it. Other events are preferred for probing that topic.
@@ -64,7 +76,7 @@ impl Suspicion {
 
     /// Whether the event may share a batch with others.
     pub(super) fn allows_batching(&self) -> bool {
-        !self.has_panicked && !self.is_connection_suspect()
+        self.singled_out.is_none() && !self.is_connection_suspect()
     }
 }
 

@@ -10,7 +10,7 @@ mod sizes;
 #[cfg(test)]
 mod tests;
 
-use std::collections::{HashSet, VecDeque};
+use std::collections::{HashMap, HashSet, VecDeque};
 use std::time::Duration;
 
 use outbox_core::{Envelope, ErrorKind, Outcome, PublishError, PublishReport};
@@ -57,13 +57,35 @@ impl<'a> Batch<'a> {
         Self { settings, pending, report, splits: Vec::new() }
     }
 
+    /// Moves the aggregates whose first event was refused alone to the back, the most recently refused last. One that
+    /// is always refused would otherwise end every call before the others are sent.
+    pub(crate) fn rotate(&mut self, sizes: &BatchSizes) {
+        let mut turns = HashMap::new();
+        for Pending { element, .. } in &self.pending {
+            turns.entry(aggregate(element.event)).or_insert_with(|| sizes.turn_of(element.event));
+        }
+
+        // The sort is stable, so each aggregate's events keep their order.
+        self.pending.make_contiguous().sort_by_key(|pending| turns[&aggregate(pending.element.event)]);
+    }
+
+    fn is_probe_due(&self, sizes: &BatchSizes) -> bool {
+        self.pending.len() > 1 && self.pending.iter().any(|pending| sizes.needs_probe(pending.element.event))
+    }
+
+    fn record_probe(&self, is_accepted: bool, sizes: &mut BatchSizes) {
+        for Pending { element, .. } in &self.pending {
+            sizes.record_probe(element.event, is_accepted);
+        }
+    }
+
     /// Returns the next request and its events, or `None` if no event is left to send.
     pub(crate) fn next_request(&self, sizes: &BatchSizes) -> Option<(Outgoing, Vec<&'a Envelope>)> {
         let first = &self.pending.front()?.element;
 
         // The first element always fits: no limit is below one, and its size was checked.
         let mut elements = Vec::new();
-        let mut max_events = usize::MAX;
+        let mut max_events = if self.is_probe_due(sizes) { 1 } else { usize::MAX };
         let mut bytes = "[".len();
         for Pending { element, .. } in &self.pending {
             max_events = max_events.min(sizes.limit_for(element.event));
@@ -83,11 +105,15 @@ impl<'a> Batch<'a> {
     /// Records the outcome of the request that [`next_request`](Self::next_request) has returned.
     pub(crate) fn record(&mut self, sent: &Sent<'_>, outcome: Outcome, sizes: &mut BatchSizes) {
         let is_alone = sent.events.len() == 1;
+        let is_probe = is_alone && self.is_probe_due(sizes);
         let is_unavailable = matches!(sent.end, RequestEnd::Responded { status: 503, .. });
 
         let outcome = match outcome {
             Ok(receipt) => {
                 sizes.record_success(sent.events, sent.took);
+                if is_probe {
+                    self.record_probe(true, sizes);
+                }
                 Ok(receipt)
             }
             Err(error) if is_unavailable => {
@@ -110,13 +136,24 @@ impl<'a> Batch<'a> {
                 let detail = format!("sent alone in a JSON array (max_batch_events): {}", error.report());
                 Err(error.with_detail(detail))
             }
+            Err(error) if matches!(sent.end, RequestEnd::Responded { status: 300.., .. }) => {
+                sizes.record_refusal(sent.events);
+                if is_probe {
+                    self.record_probe(false, sizes);
+                } else if !is_alone && error.retry_delay().is_none() && self.is_probe_due(sizes) {
+                    // The events stay pending. After a wait, even a rate limit would accept the probe.
+                    self.splits.push(error);
+                    return;
+                }
+                Err(error)
+            }
             Err(error) => Err(error),
         };
 
         for Pending { index, .. } in self.pending.drain(..sent.events.len()) {
             self.report.set(index, outcome.clone());
         }
-        if is_unavailable {
+        if outcome.as_ref().is_err_and(|error| error.kind() == ErrorKind::Throttled) {
             // The relay decides when this endpoint gets another request.
             self.pending.clear();
         } else if outcome.is_err() {

@@ -48,6 +48,8 @@ fn call(
     mut endpoint: impl FnMut(&[&Envelope]) -> Reply,
 ) -> Vec<Outcome> {
     let mut batch = Batch::new(events, settings);
+    batch.rotate(sizes);
+
     let mut splits = 0;
     for _ in 0..max_requests {
         let Some((request, events)) = batch.next_request(sizes) else { break };
@@ -55,7 +57,6 @@ fn call(
         assert!(events.iter().all(|event| request.uri.path()[1..] == event.event_type));
 
         let Reply { status, took } = endpoint(&events);
-        splits += usize::from(events.len() > 1 && [413, 422].contains(&status));
 
         let end = RequestEnd::Responded { status, has_retry_after: false };
         let outcome = match classify_handler_failure(end, false) {
@@ -64,7 +65,14 @@ fn call(
             None if status == UNCONFIRMED_SUCCESS => Err(failure(ErrorKind::Misconfigured).with_topic("topic")),
             None => Ok(Receipt::confirmed()),
         };
+        let pending = batch.pending.len();
         batch.record(&Sent { events: &events, topic: "topic", end, took }, outcome, sizes);
+
+        let is_split = batch.pending.len() == pending;
+        if ![429, 402].contains(&status) {
+            assert_eq!(is_split, events.len() > 1 && [413, 422].contains(&status));
+        }
+        splits += usize::from(is_split);
     }
 
     let mut report = batch.into_report();
@@ -203,14 +211,57 @@ fn backlog_drains_in_full_batches_after_an_outage_of_any_length() {
     }
 }
 
+/// The limit admits one request after every ninth wait.
 #[test]
-fn status_429_keeps_the_size() {
-    let mut requests = 0;
-    let lengths = drain(500, |_, _| {
-        requests += 1;
-        at_once(if requests % 10 == 0 { 204 } else { 429 })
-    });
-    assert_eq!(lengths, [100; 50]);
+fn rate_limit_gets_full_batches_and_few_probes() {
+    let (settings, mut sizes) = (settings(1 << 20), BatchSizes::new(100, TIMEOUT));
+    let mut waiting: Vec<_> = (0..500).map(|id| event(id, id % 7, "usual")).collect();
+
+    let (mut accepted, mut requests) = (Vec::new(), 0);
+    for calls in 1..=50 {
+        let mut has_token = calls % 10 == 0;
+        let outcomes = call(&waiting[..100], &settings, &mut sizes, usize::MAX, |events| {
+            requests += 1;
+            if !std::mem::take(&mut has_token) {
+                return at_once(429);
+            }
+            accepted.push(events.len());
+            at_once(204)
+        });
+        waiting.drain(..outcomes.iter().filter(|outcome| outcome.is_ok()).count());
+    }
+
+    assert_eq!((accepted, requests), (vec![100; 5], 60));
+}
+
+/// The relay offers the events in the same order every time. Each aggregate has two.
+#[test]
+fn events_that_are_always_refused_hold_back_only_their_aggregates() {
+    let single = (0..31).map(|aggregate| vec![aggregate]);
+    let several = [(0..10).collect(), (0..31).step_by(2).collect()];
+
+    for refused in single.chain(several) {
+        for status in [503, 429, 402] {
+            let (settings, mut sizes) = (settings(1 << 20), BatchSizes::new(100, TIMEOUT));
+            let mut waiting: Vec<_> = (0..62).map(|id| event(id, id / 2, "usual")).collect();
+            let is_refused = |event: &&Envelope| event.id % 2 == 0 && refused.contains(&(event.id / 2));
+
+            let mut calls = 0;
+            while waiting.len() > 2 * refused.len() {
+                calls += 1;
+                assert!(calls <= 50 * refused.len(), "{status} for {refused:?}: {} events wait", waiting.len());
+
+                let outcomes = call(&waiting, &settings, &mut sizes, usize::MAX, |events| {
+                    at_once(if events.iter().any(is_refused) { status } else { 204 })
+                });
+                assert!(!outcomes.iter().any(|outcome| outcome.as_ref().is_err_and(may_blame_event)));
+
+                let mut outcomes = outcomes.iter();
+                waiting.retain(|_| outcomes.next().unwrap().is_err());
+            }
+            assert!(waiting.iter().all(|event| refused.contains(&(event.id / 2))), "{status} for {refused:?}");
+        }
+    }
 }
 
 /// Successes of other events raise the shared limit again, so only the events' own limits can end the refusals.

@@ -110,15 +110,18 @@ impl Calls {
 
     /// Stops counting a call that has returned. Its slot stays taken until the caller has handled the outcomes, and
     /// passes the result to [`release`](Self::release).
-    pub(super) fn record_response(&mut self, batch: &mut [InFlight], result: &Published) -> EndedCall {
+    pub(super) fn record_response(&mut self, batch: &mut [InFlight], result: &Published, now: Instant) -> EndedCall {
         self.in_flight -= 1;
         self.events_in_flight -= batch.len();
         debug_assert!(self.in_flight > 0 || self.events_in_flight == 0, "an event is in flight without a call");
 
-        EndedCall {
-            slot_topic: batch.first_mut().and_then(|first| first.event.call.slot_topic.take()),
-            request: EndedRequest::of(result),
+        // A call may be acknowledged in part and then refused. That refusal must not look like an outage.
+        let request = EndedRequest::of(result);
+        if let Some(limits) = &mut self.request_limits {
+            limits.record_reply(request.reply, now);
         }
+
+        EndedCall { slot_topic: batch.first_mut().and_then(|first| first.event.call.slot_topic.take()), request }
     }
 
     /// Lowers the concurrency limit of the destination or topic that has throttled a call, and returns how to react.
@@ -136,11 +139,10 @@ impl Calls {
         }
     }
 
-    /// Lets an acknowledged request raise the limits, frees the call's slot, and wakes the events that can use it.
+    /// Frees the call's slot, and wakes the events that can use it.
     pub(super) fn release(&mut self, cx: &mut Context<'_>, call: EndedCall, paused_topics: &PausedTopics) {
         let Some(limits) = &mut self.request_limits else { return };
 
-        limits.record_reply(call.request.reply, cx.now);
         if let Some(topic) = &call.slot_topic {
             limits.release_slot(cx, topic, call.request, paused_topics);
         }

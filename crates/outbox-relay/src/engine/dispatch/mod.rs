@@ -170,7 +170,7 @@ impl Dispatch<'_> {
         let sender = &mut self.sender;
 
         // The call no longer counts as in flight, but keeps its place in its topic's concurrency limit.
-        let ended_call = sender.calls.record_response(&mut batch, &result);
+        let ended_call = sender.calls.record_response(&mut batch, &result, cx.now);
 
         self.crash_isolation.on_published(cx, sender, &batch, &result);
         outcomes::handle(cx, sender, batch, purpose, result);

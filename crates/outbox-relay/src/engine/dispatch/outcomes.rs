@@ -5,7 +5,7 @@
 
 use outbox_core::{ErrorKind, Outcome, Receipt};
 
-use super::action::{Action, classify};
+use super::action::{Action, classify, find_own_failure};
 use super::failures::BatchFailures;
 use super::sender::Sender;
 use super::trace::trace;
@@ -39,13 +39,17 @@ pub(super) fn handle(
 fn on_outcomes(
     cx: &mut Context<'_>,
     sender: &mut Sender<'_>,
-    batch: Vec<InFlight>,
+    mut batch: Vec<InFlight>,
     purpose: &Purpose,
     outcomes: Vec<Outcome>,
 ) {
     trace(&cx.config.name, &batch, &outcomes);
 
     let has_groups = cx.config.grouping.is_some();
+    if has_groups && let Some(index) = find_own_failure(&outcomes, sender.capabilities) {
+        batch[index].event.suspicion.record_own_failure();
+    }
+
     let actions = classify(&batch, outcomes, sender.capabilities, has_groups);
 
     let mut acks = Vec::with_capacity(batch.len());

@@ -20,18 +20,19 @@ impl EndedRequest {
             return Self { reply: Reply::Missing, events: 1 };
         };
 
-        // The first event stands for the whole request.
+        let acknowledged = outcomes.iter().filter(|outcome| outcome.is_ok()).count();
+
+        // The first event stands for the whole request, but a publisher may have sent others ahead of it.
         let reply = match outcomes.first() {
-            Some(Ok(_)) => Reply::Acknowledged,
             Some(Err(error)) if error.kind() == ErrorKind::Unconfirmed => Reply::Missing,
             Some(Err(error)) if error.is_deadlock() => Reply::Deadlocked,
-            Some(Err(_)) => Reply::Failed,
+            Some(_) if acknowledged > 0 => Reply::Acknowledged,
+            Some(_) => Reply::Failed,
             None => Reply::Missing,
         };
 
         // Normally the acknowledged events count. If there are none, the transaction was rolled back. That says little
         // about any one of its events, so all of them count.
-        let acknowledged = outcomes.iter().filter(|outcome| outcome.is_ok()).count();
         let events = if acknowledged == 0 { outcomes.len().max(1) } else { acknowledged };
 
         Self { reply, events: u32::try_from(events).unwrap_or(u32::MAX) }

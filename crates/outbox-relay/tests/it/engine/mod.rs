@@ -31,6 +31,7 @@ mod publish_duration;
 mod publisher_faults;
 mod readiness;
 mod rebalancing;
+mod refused_groups;
 mod rejected_writes;
 mod retries;
 mod routes;

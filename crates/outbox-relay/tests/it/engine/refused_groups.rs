@@ -1,0 +1,85 @@
+//! An event that is refused without using an attempt leaves the groups, so that it does not keep failing them.
+
+use std::borrow::Cow;
+use std::sync::{Arc, Mutex};
+
+use async_trait::async_trait;
+use outbox_core::{Capabilities, Envelope, ErrorKind, PublishError, PublishReport, Publisher, Receipt};
+use outbox_testkit::memory::MemoryStore;
+
+use crate::engine::fixture::{MILLI, SECOND, assert_no_retries_or_dead_letters, config, elapse, insert, run};
+
+const REFUSED: &str = "refused";
+
+/// Singles out the event of the aggregate [`REFUSED`] in each call that has it.
+#[derive(Debug, Default)]
+struct Receiver {
+    /// A consumer's batch handler defers the call's other events. A webhook acknowledges them.
+    is_handler: bool,
+    /// The length of each call with that event.
+    refused_calls: Mutex<Vec<usize>>,
+}
+
+#[async_trait]
+impl Publisher for Receiver {
+    fn capabilities(&self) -> Capabilities {
+        let limits = Capabilities::CAUTIOUS.with_max_requests(8).with_max_events_per_request(100);
+        if self.is_handler { limits.with_max_requests_per_topic(8).with_handlers_as_topics() } else { limits }
+    }
+
+    fn topic<'a>(&'a self, _: &'a Envelope) -> Cow<'a, str> {
+        Cow::Borrowed("placed")
+    }
+
+    async fn publish(&self, events: &[Envelope]) -> PublishReport {
+        elapse(10 * MILLI).await;
+        let has_refused = events.iter().any(|event| event.aggregate_id == REFUSED);
+        if has_refused {
+            self.refused_calls.lock().unwrap().push(events.len());
+        }
+
+        let outcome = |event: &Envelope| match (event.aggregate_id == REFUSED, self.is_handler) {
+            (true, true) => Err(PublishError::new(ErrorKind::Unavailable, "down").with_topic("placed")),
+            (true, false) => Err(PublishError::new(ErrorKind::Throttled, "429")),
+            (false, true) if has_refused => Err(PublishError::deferred()),
+            (false, _) => Ok(Receipt::confirmed()),
+        };
+        events.iter().map(outcome).collect()
+    }
+
+    fn can_batch_in_order(&self, _: &Envelope) -> bool {
+        true
+    }
+
+    async fn publish_in_order(&self, events: &[Envelope]) -> PublishReport {
+        self.publish(events).await
+    }
+
+    async fn check(&self) -> Result<(), PublishError> {
+        Ok(())
+    }
+
+    async fn close(&self) {}
+}
+
+#[tokio::test(start_paused = true)]
+async fn refused_event_is_sent_alone_while_the_others_drain() {
+    for is_handler in [false, true] {
+        let (store, receiver) = (MemoryStore::new(), Arc::new(Receiver { is_handler, ..Receiver::default() }));
+        insert(&store, [REFUSED]);
+        insert(&store, 0..30);
+        let running = run(config(), &store, &receiver);
+
+        for order in 30..60 {
+            elapse(SECOND).await;
+            insert(&store, [order]);
+        }
+        elapse(10 * SECOND).await;
+        assert_eq!(store.view(|view| view.ids()), [1], "{is_handler}");
+        assert_no_retries_or_dead_letters(&store);
+
+        let calls = receiver.refused_calls.lock().unwrap().clone();
+        assert!(calls[0] > 1 && calls.len() > 1 && calls[1..].iter().all(|length| *length == 1), "{calls:?}");
+        running.stop().await;
+    }
+}
