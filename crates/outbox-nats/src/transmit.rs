@@ -20,7 +20,7 @@ use tokio::sync::{Semaphore, SemaphorePermit};
 use tokio::time::{Instant, timeout, timeout_at};
 
 use crate::config::NatsConfig;
-use crate::connection::{Expected, Reply, Session};
+use crate::connection::{Expected, NoReply, Reply, Session};
 use crate::encode::Message;
 use crate::error::{Fault, closed_error};
 use crate::failure::FailedMessage;
@@ -108,7 +108,7 @@ impl Transmitter {
     /// `indexes` are the positions of events in the publish call, and each result is returned with its index.
     ///
     /// `encode` creates the message for an index. It runs just before the message is sent, so that the message is still
-    /// in the CPU cache. Sending takes its headers, so `encode` runs again for a resend after a leader change.
+    /// in the CPU cache. Sending takes its headers, so `encode` runs again for a resend.
     pub(crate) async fn publish_each(
         &self,
         session: &Session,
@@ -153,10 +153,7 @@ impl Transmitter {
         send_by: Instant,
     ) -> (usize, SendResult) {
         loop {
-            let result = match encode(index) {
-                Ok(message) => self.send_once(session, message, send_by).await,
-                Err(error) => SendResult::Completed(Err(error)),
-            };
+            let result = self.send_and_wait(session, || encode(index), send_by).await;
 
             let should_resend = matches!(result, SendResult::Interrupted(_)) && Instant::now() < send_by;
             if !should_resend {
@@ -166,7 +163,17 @@ impl Transmitter {
     }
 
     /// Sends one message as soon as the window has space, and waits for its acknowledgement.
-    async fn send_once(&self, session: &Session, mut message: Message, send_by: Instant) -> SendResult {
+    async fn send_and_wait(
+        &self,
+        session: &Session,
+        encode: impl Fn() -> Result<Message, PublishError> + Send + Sync,
+        send_by: Instant,
+    ) -> SendResult {
+        let mut message = match encode() {
+            Ok(message) => message,
+            Err(error) => return SendResult::Completed(Err(error)),
+        };
+
         let max_payload = session.max_payload();
         if message.encoded_len() > max_payload {
             return SendResult::Completed(Err(self.error_context(&message, session).too_large(max_payload)));
@@ -181,17 +188,25 @@ impl Transmitter {
         let ack_by = Instant::now() + self.config.confirm_timeout;
         let mut waiter = session.register(&message.subject, Expected::Ack);
 
-        // Sending takes the headers. The subject and the sizes remain, for error messages.
-        match timeout_at(ack_by, session.send(&mut message, &waiter)).await {
-            Ok(Ok(())) => {}
-            Ok(Err(fault)) => return self.fail(fault, &message, session),
-            Err(_elapsed) => return self.fail(Fault::WriteBlocked, &message, session),
-        }
+        loop {
+            // Sending takes the headers. The subject and the sizes remain, for error messages.
+            match timeout_at(ack_by, session.send(&mut message, &waiter)).await {
+                Ok(Ok(())) => {}
+                Ok(Err(fault)) => return self.fail(fault, &message, session),
+                Err(_elapsed) => return self.fail(Fault::WriteBlocked, &message, session),
+            }
 
-        match timeout_at(ack_by, waiter.reply()).await {
-            Ok(Some(reply)) => self.interpret_reply(reply, message, session),
-            Ok(None) => self.fail(Fault::Lost, &message, session),
-            Err(_elapsed) => SendResult::TimedOut(message),
+            match waiter.reply_by(ack_by).await {
+                Ok(reply) => return self.interpret_reply(reply, message, session),
+                Err(NoReply::Disconnected) => return self.fail(Fault::Lost, &message, session),
+                Err(NoReply::TimedOut) => return SendResult::TimedOut(message),
+                // The server denies a copy too. If the message is only slow, the stream drops the copy as a duplicate,
+                // and the first acknowledgement still counts.
+                Err(NoReply::DenialMayBeDropped) => match encode() {
+                    Ok(copy) => message = copy,
+                    Err(error) => return SendResult::Completed(Err(error)),
+                },
+            }
         }
     }
 

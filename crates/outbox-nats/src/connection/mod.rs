@@ -20,7 +20,7 @@ use outbox_core::PublishError;
 use tokio::sync::Mutex;
 use tokio::time::timeout;
 
-pub(crate) use self::pending::{Expected, Reply, Waiter};
+pub(crate) use self::pending::{Expected, NoReply, Reply, Waiter};
 pub(crate) use self::session::Session;
 use crate::config::{ConnectParams, NatsConfig};
 use crate::error::unavailable;

@@ -47,6 +47,8 @@ impl Monitor {
 
     /// Handles a connection event from the client.
     pub(super) fn on_event(&self, event: &Event) {
+        self.pending.count_client_event();
+
         match event {
             // Messages in flight on the old connection will not be acknowledged on the new one.
             // An election during the outage would go unnoticed, so assume that there was one.

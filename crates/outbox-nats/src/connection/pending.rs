@@ -10,16 +10,25 @@
 
 use std::collections::{HashMap, HashSet};
 use std::sync::Arc;
+use std::time::Duration;
 
 use bytes::Bytes;
 use parking_lot::Mutex;
 use tokio::sync::{Notify, oneshot};
+use tokio::time::{Instant, timeout_at};
 
 use crate::batch::{BatchSummary, BatchSupport, Progress};
 use crate::response::{self, Response};
 
 /// The set of known streams is cleared at this size. Acknowledgements refill it.
 const MAX_STREAMS: usize = 10_000;
+
+/// The client queues this many of its events, and drops any more. A denial is such an event.
+const CLIENT_EVENT_QUEUE: u64 = 128;
+
+/// How long a reply is awaited before its message's denial may count as dropped. Each waiter adds up to as much again,
+/// so that the resent messages are not all denied at once.
+const DENIAL_PATIENCE_MILLIS: u64 = 500;
 
 /// The replies that one session is waiting for. An entry is removed when its waiter is dropped, so the publisher's
 /// `max_in_flight` setting bounds the entries of published events.
@@ -36,6 +45,8 @@ struct State {
     entries: HashMap<u64, Entry>,
     /// The streams that have acknowledged a message.
     streams: HashSet<String>,
+    /// The number of events that the client has reported.
+    client_events: u64,
 }
 
 impl PendingReplies {
@@ -47,7 +58,11 @@ impl PendingReplies {
         let token = state.next_token;
         state.next_token += 1;
         state.entries.insert(token, Entry { subject: subject.to_owned(), expects, sender });
-        Waiter { pending: Arc::clone(self), token, receiver }
+        Waiter { pending: Arc::clone(self), token, receiver, client_events_before: state.client_events }
+    }
+
+    pub(super) fn count_client_event(&self) {
+        self.state.lock().client_events += 1;
     }
 
     /// Delivers a reply to its waiter. Late replies and replies of an unexpected kind are ignored.
@@ -229,6 +244,8 @@ pub(crate) struct Waiter {
     pending: Arc<PendingReplies>,
     token: u64,
     receiver: oneshot::Receiver<Reply>,
+    /// The client's count of events before the message was last sent.
+    client_events_before: u64,
 }
 
 impl Waiter {
@@ -241,6 +258,37 @@ impl Waiter {
     pub(crate) async fn reply(&mut self) -> Option<Reply> {
         (&mut self.receiver).await.ok()
     }
+
+    /// Like [`reply`](Self::reply), but ends at `deadline`, or once the client may have dropped the message's denial.
+    /// The caller can then send the message again, and wait anew.
+    pub(crate) async fn reply_by(&mut self, deadline: Instant) -> Result<Reply, NoReply> {
+        let patience = Duration::from_millis(DENIAL_PATIENCE_MILLIS + self.token % DENIAL_PATIENCE_MILLIS);
+
+        loop {
+            let wake_at = deadline.min(Instant::now() + patience);
+            if let Ok(reply) = timeout_at(wake_at, self.reply()).await {
+                return reply.ok_or(NoReply::Disconnected);
+            }
+            if wake_at == deadline {
+                return Err(NoReply::TimedOut);
+            }
+
+            // An event is dropped only behind a full queue, all of which the client reports afterwards.
+            let client_events = self.pending.state.lock().client_events;
+            if client_events - self.client_events_before >= CLIENT_EVENT_QUEUE {
+                self.client_events_before = client_events;
+                return Err(NoReply::DenialMayBeDropped);
+            }
+        }
+    }
+}
+
+/// Why a wait has ended without a reply.
+#[derive(Debug, PartialEq, Eq)]
+pub(crate) enum NoReply {
+    Disconnected,
+    TimedOut,
+    DenialMayBeDropped,
 }
 
 impl Drop for Waiter {
@@ -276,6 +324,23 @@ mod tests {
         let expected = Reply::Raw { status: None, payload: Bytes::from_static(b"?") };
         assert_eq!(lookup.reply().await, Some(expected));
         assert_eq!(entry_count(&pending), 0);
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn denial_counts_as_dropped_only_after_a_full_queue_of_events_since_the_last_send() {
+        let pending = Arc::new(PendingReplies::default());
+        let soon = || Instant::now() + Duration::from_secs(10);
+        pending.count_client_event();
+        let mut waiter = pending.register("a", Expected::Ack);
+
+        (1..CLIENT_EVENT_QUEUE).for_each(|_| pending.count_client_event());
+        assert_eq!(waiter.reply_by(soon()).await, Err(NoReply::TimedOut));
+        pending.count_client_event();
+        assert_eq!(waiter.reply_by(soon()).await, Err(NoReply::DenialMayBeDropped));
+        assert_eq!(waiter.reply_by(soon()).await, Err(NoReply::TimedOut));
+
+        pending.on_publish_denied("a", "no");
+        assert_eq!(waiter.reply_by(soon()).await, Ok(Reply::PublishDenied("no".to_owned())));
     }
 
     #[tokio::test]

@@ -31,7 +31,7 @@ use self::plan::{Item, Plan, Planner};
 pub(crate) use self::state::BatchState;
 use crate::batch::{BatchSummary, BatchSupport, Progress};
 use crate::config::NatsConfig;
-use crate::connection::{Expected, Reply, Session, Waiter};
+use crate::connection::{Expected, NoReply, Reply, Session, Waiter};
 use crate::encode::Encoder;
 use crate::error::Fault;
 use crate::transmit::{SendResult, Transmitter};
@@ -147,11 +147,9 @@ impl OrderedCall<'_> {
             return Ok(BatchSummary::unacknowledged(BatchSupport::Unsupported));
         }
 
-        let exchange = async {
-            self.send_messages(items, &waiter).await?;
-            await_summary(&mut waiter).await
-        };
-        timeout_at(Instant::now() + config.confirm_timeout, exchange).await.unwrap_or(Err(Fault::TimedOut))
+        let deadline = Instant::now() + config.confirm_timeout;
+        timeout_at(deadline, self.send_messages(items, &waiter)).await.unwrap_or(Err(Fault::TimedOut))?;
+        await_summary(&mut waiter, deadline).await
     }
 
     /// Sends the messages of a batch in order, and stops at the first that cannot be sent.
@@ -243,11 +241,12 @@ fn first_subject(items: &[Item]) -> &str {
 }
 
 /// Waits for the reply that ends a batch.
-async fn await_summary(waiter: &mut Waiter) -> Result<BatchSummary, Fault<'static>> {
-    match waiter.reply().await {
-        Some(Reply::Batch(summary)) => Ok(summary),
-        // A leader change or a permission error has ended the batch.
-        Some(_) => Ok(BatchSummary::unacknowledged(BatchSupport::Unknown)),
-        None => Err(Fault::Lost),
+async fn await_summary(waiter: &mut Waiter, deadline: Instant) -> Result<BatchSummary, Fault<'static>> {
+    match waiter.reply_by(deadline).await {
+        Ok(Reply::Batch(summary)) => Ok(summary),
+        // A leader change or a permission error has ended the batch, or may have.
+        Ok(_) | Err(NoReply::DenialMayBeDropped) => Ok(BatchSummary::unacknowledged(BatchSupport::Unknown)),
+        Err(NoReply::Disconnected) => Err(Fault::Lost),
+        Err(NoReply::TimedOut) => Err(Fault::TimedOut),
     }
 }

@@ -2,8 +2,9 @@
 
 use std::time::Duration;
 
-use outbox_core::{ErrorKind, Publisher};
+use outbox_core::{ErrorKind, PublishError, Publisher};
 use outbox_fixtures::nats::{client, context};
+use outbox_fixtures::wait::guarded;
 use outbox_nats::{NatsConfig, NatsPublisher};
 use outbox_testkit::proxy::FaultProxy;
 use outbox_testkit::publisher_suite::EVENT_TYPE;
@@ -16,6 +17,7 @@ use crate::fixture::{
 
 test_on_each_version!(
     denied_subject_fails_only_its_events_until_permission_is_granted,
+    each_of_many_denied_subjects_fails_without_a_timeout,
     denied_reply_subscription_is_reported_as_misconfigured_until_permission_is_granted,
 );
 
@@ -67,6 +69,30 @@ async fn denied_subject_fails_only_its_events_until_permission_is_granted(versio
 
     tokio::task::block_in_place(|| server.reload(&users("\"orders.>\", \"billing.>\"", inbox))).unwrap();
     crate::fixture::until(|| async { publish(&publisher, &batch).await.iter().all(Result::is_ok) }).await;
+}
+
+/// The client library drops most denials of such a burst.
+async fn each_of_many_denied_subjects_fails_without_a_timeout(version: Version) {
+    let server = private_server_with(version, &users("\"orders.>\", \"$JS.API.>\"", "\">\""));
+    create_stream(&server.url()).await;
+    let publisher = NatsPublisher::connect(config(&server.url()).with_confirm_timeout(HOUR)).unwrap();
+
+    for is_ordered in [false, true] {
+        let mut batch = events(1_000);
+        for (number, event) in batch.iter_mut().enumerate() {
+            event.aggregate_type = if number % 10 == 0 { "orders" } else { "billing" }.into();
+            event.aggregate_id = format!("{is_ordered}{number}");
+            event.event_type = format!("type{number}");
+        }
+
+        let call = if is_ordered { publisher.publish_in_order(&batch) } else { publisher.publish(&batch) };
+        let outcomes = guarded("every event has an outcome", call).await.into_outcomes(batch.len());
+
+        for (event, outcome) in batch.iter().zip(&outcomes) {
+            let expected = (event.aggregate_type == "billing").then_some(ErrorKind::Misconfigured);
+            assert_eq!(outcome.as_ref().err().map(PublishError::kind), expected, "{outcome:?}");
+        }
+    }
 }
 
 async fn denied_reply_subscription_is_reported_as_misconfigured_until_permission_is_granted(version: Version) {
