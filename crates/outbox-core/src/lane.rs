@@ -191,4 +191,6 @@ pub struct SweepPage {
     pub unknown: Vec<(i64, u64)>,
     /// Where the next page starts; `None` at the end.
     pub next: Option<i64>,
+    /// How many rows the page has scanned, including those of other routes and relays. The relay paces sweeps by it.
+    pub scanned_rows: usize,
 }

@@ -70,7 +70,7 @@ pub struct RouteConfig {
     /// Lease duration. A short lease can expire when the database is slow; a long one delays takeover after a crash.
     /// Renewed at least three times per duration. Default 15 s.
     pub lease: Duration,
-    /// The interval between full scans for missed events. Default 60 s.
+    /// The interval between scans for missed events. Each covers about 10,000 pending events. Default 60 s.
     pub full_sweep_interval: Duration,
     /// How long shutdown waits for broker acknowledgements. Default 20 s.
     pub shutdown_grace: Duration,

@@ -43,13 +43,14 @@ pub(super) async fn next_page(source: &Source, state: &mut ReadState, after: i64
     };
     state.sweep_range.record_scan(ScanProgress { covered_through, read_end, scan_end }, started.elapsed());
 
+    let scanned_rows = rows.len();
     let unknown = rows
         .into_iter()
         .filter(|row| row.is_ours && state.cursor.is_untracked(row.id))
         .map(|row| (row.id, row.key))
         .collect();
     let has_more = is_full || read_end < scan_end;
-    Ok(SweepPage { unknown, next: has_more.then_some(covered_through) })
+    Ok(SweepPage { unknown, next: has_more.then_some(covered_through), scanned_rows })
 }
 
 /// Fetches the first rows in the range `after < id <= through`.

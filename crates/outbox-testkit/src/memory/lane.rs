@@ -224,7 +224,8 @@ impl Lane for MemoryLane {
             let unknown = page.iter().filter(|(id, row)| !self.known.contains(id) && self.matches(row));
             let unknown = unknown.map(|(id, row)| (**id, row.key));
             let more = ids.next().is_some();
-            Ok(SweepPage { unknown: unknown.collect(), next: page.last().filter(|_| more).map(|(id, _)| **id) })
+            let next = page.last().filter(|_| more).map(|(id, _)| **id);
+            Ok(SweepPage { unknown: unknown.collect(), next, scanned_rows: page.len() })
         };
         connection.call(Call::Sweep, work).await?
     }

@@ -314,7 +314,7 @@ pub(crate) const KEYS: &[Key] = &[
         "full_sweep_interval",
         Kind::Duration,
         Field::Duration(|route| &mut route.full_sweep_interval),
-        "Interval between full scans for missed events, 1s to 365d.",
+        "Interval between scans for missed events, 1s to 365d. Each covers about 10,000 pending events, and the next one continues there.",
     ),
     field_key(
         RELAY,

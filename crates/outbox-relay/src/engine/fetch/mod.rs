@@ -304,13 +304,14 @@ impl Fetch {
         // The lane remembers the events that it has returned, and lists as `unknown` any other that it has passed. But
         // it forgets some while buckets are acquired or released, which would then wrongly count as missed.
         let is_reliable = self.lane_buckets.is_up_to_date(grant) && !grant.is_releasing;
+        let mut has_missed_events = false;
         if is_reliable {
-            for (id, aggregate) in page.unknown {
-                sweep::reload_if_missed(cx, id, aggregate);
+            for &(id, aggregate) in &page.unknown {
+                has_missed_events |= sweep::reload_if_missed(cx, id, aggregate);
             }
         }
 
-        self.sweep.end_page(page.next, cx.now);
+        self.sweep.end_page(&page, has_missed_events, cx.now);
         Continue(())
     }
 }

@@ -4,6 +4,7 @@ use std::sync::Arc;
 
 use outbox_core::{ErrorKind, StoreErrorKind};
 use outbox_fixtures::tier::workload;
+use outbox_relay::OnDead;
 use outbox_testkit::memory::{Call, Fault, MemoryPublisher, MemoryStore, Scripted};
 use tokio::time::Instant;
 
@@ -189,6 +190,35 @@ async fn full_sweep_delivers_an_event_that_normal_reads_missed_and_counts_no_oth
     settled(&store).await;
     assert_eq!(late(), 1);
     assert_eq!(publisher.delivered_ids().last(), Some(&hidden.id));
+    running.stop().await;
+}
+
+#[tokio::test(start_paused = true)]
+async fn full_sweep_behind_a_blocked_event_reads_one_page_per_interval_unless_it_finds_missed_events() {
+    // The store's pages have 10,000 rows, so these fill three and a part of the fourth.
+    const BEHIND: usize = 35_000;
+    let store = MemoryStore::new();
+    let publisher = Arc::new(MemoryPublisher::new());
+    store.insert_defective(&event("blocked"), "headers are not an object");
+    insert(&store, std::iter::repeat_n("blocked", BEHIND / 2));
+    let in_second_page = store.insert(&event("healthy"));
+    insert(&store, std::iter::repeat_n("blocked", BEHIND / 2));
+    let in_last_page = store.insert(&event("healthy"));
+
+    let mut config = config().with_on_dead(OnDead::Block);
+    config.full_sweep_interval = 10 * SECOND;
+    let running = run(config, &store, &publisher);
+    elapse(5 * SECOND).await;
+    assert_eq!(store.view(|view| view.pending()), BEHIND + 1);
+    store.insert_with_id(in_second_page.id, &event("hidden"));
+    store.insert_with_id(in_last_page.id, &event("also hidden"));
+
+    // The second run finds an event in its first page, and therefore reads another.
+    for expected in [(1, 0), (3, 1), (4, 2), (5, 2)] {
+        elapse(10 * SECOND).await;
+        assert_eq!((store.calls(Call::Sweep), running.health.counters().late_full_sweep), expected);
+    }
+    assert_eq!(store.view(|view| view.pending()), BEHIND + 1);
     running.stop().await;
 }
 
