@@ -163,6 +163,11 @@ impl Settings {
                 publisher = with_spans(publisher, &config.name);
             }
 
+            // With the doorbell, the route uses this interval only to look for operators' changes to waiting events.
+            if let WakeupMode::Doorbell { fallback } = self.inherited.wakeup {
+                config.poll_interval = config.poll_interval.max(fallback);
+            }
+
             // A failover can bring an event back, which later events must not overtake.
             config.reads_after_failure = self.role.belongs_to_consumer();
             built.push(EngineRoute { config, publisher });
