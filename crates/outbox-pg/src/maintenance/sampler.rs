@@ -40,7 +40,8 @@ const SAMPLE_TIMEOUT: Duration = Duration::from_secs(14);
 /// Every fourth sample counts the pending events from row ID zero.
 ///
 /// The other samples start at the first pending ID of the previous one, to skip deleted rows that are not yet vacuumed.
-/// They miss an event that commits late with a lower ID, but a full count finds it within a minute.
+/// They miss an event that commits late with a lower ID, but a full count finds it within a minute. They also keep the
+/// previous counts by type, if [`is_held_up_as_before`].
 const FULL_COUNT_EVERY: u32 = 4;
 
 /// The pending events are counted by type only if the oldest of them is older than this.
@@ -161,12 +162,11 @@ impl Sampler {
     /// gives it a savepoint, so that a failed one does not abort the others.
     async fn sample(&mut self, conn: &mut PgConnection, figures: &mut Figures) -> Result<(), sqlx::Error> {
         let is_full_count = self.samples_taken.is_multiple_of(FULL_COUNT_EVERY);
-        let above_id = if is_full_count { 0 } else { self.count_pending_above_id };
         self.samples_taken = self.samples_taken.wrapping_add(1);
         let mut errors = QueryErrors::default();
 
         let mut tx = conn.begin_with(include_str!("sql/sample_begin.sql")).await?;
-        self.read_events(&mut tx, above_id, figures, &mut errors).await?;
+        self.read_events(&mut tx, is_full_count, figures, &mut errors).await?;
         self.read_transactions(&mut tx, figures, &mut errors).await?;
         self.read_deployment(&mut tx, figures, &mut errors).await?;
         #[cfg(feature = "wal")]
@@ -177,30 +177,33 @@ impl Sampler {
         Ok(())
     }
 
-    /// Counts the events in each state. Pending events count only if their row IDs exceed `above_id`. Also sets where
-    /// the next sample starts that count.
+    /// Counts the events in each state. Also sets where the next sample starts to count the pending ones.
     async fn read_events(
         &mut self,
         tx: &mut PgConnection,
-        above_id: i64,
+        is_full_count: bool,
         figures: &mut Figures,
         errors: &mut QueryErrors,
     ) -> sqlx::Result<()> {
+        let above_id = if is_full_count { 0 } else { self.count_pending_above_id };
         figures.pending = errors.tolerate(status::pending(tx, &self.schema, above_id).await)?;
         if let Some(Pending { first: Some(first), .. }) = figures.pending {
             self.count_pending_above_id = first.saturating_sub(1);
         }
 
-        let oldest_age = figures.pending.and_then(|pending| pending.oldest_age);
-        let is_behind = oldest_age.is_some_and(|age| age > NORMAL_AGE);
-        if is_behind {
-            let estimate = errors.tolerate(routes::estimate_backlog(tx, &self.schema).await)?;
-            figures.backlog = estimate.map(|(groups, _is_exact)| groups).unwrap_or_default();
-        }
-
         figures.overdue = errors.tolerate(status::overdue(tx, &self.schema).await)?;
         figures.retries = errors.tolerate(status::retries(tx, &self.schema).await)?;
         figures.dead_letters = errors.tolerate(status::dead_letters(tx, &self.schema).await)?;
+
+        let oldest_age = figures.pending.and_then(|pending| pending.oldest_age);
+        let is_behind = oldest_age.is_some_and(|age| age > NORMAL_AGE);
+        let keeps_backlog = !is_full_count && is_held_up_as_before(figures, &self.latest.borrow());
+        if keeps_backlog {
+            figures.backlog.clone_from(&self.latest.borrow().backlog);
+        } else if is_behind {
+            let estimate = errors.tolerate(routes::estimate_backlog(tx, &self.schema).await)?;
+            figures.backlog = estimate.map(|(groups, _is_exact)| groups).unwrap_or_default();
+        }
         Ok(())
     }
 
@@ -273,13 +276,24 @@ impl Sampler {
     }
 }
 
+/// Whether a large backlog has probably been waiting behind a failing event since the `previous` sample, which has
+/// counted it by type. That count reads 10,000 rows, and the wait can last for days.
+fn is_held_up_as_before(current: &Figures, previous: &Figures) -> bool {
+    let (Some(pending), Some(previous_pending)) = (current.pending, previous.pending) else { return false };
+
+    let has_failing_events = current.retries.is_some_and(|(failing, _)| failing.rows > 0);
+    let is_large = !pending.count.exact;
+    has_failing_events && is_large && pending.first == previous_pending.first && !previous.backlog.is_empty()
+}
+
 /// The latest sample. A field is `None` if its query failed.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct Figures {
     /// Events of all routes that are committed but not yet acknowledged by the broker.
     pub pending: Option<Pending>,
-    /// The pending events by type. Empty unless the first of them has waited for 10 s.
+    /// The pending events by type. Empty unless the first of them has waited for 10 s. Up to a minute old if more than
+    /// 10,000 are pending and some event is failing.
     pub backlog: Vec<routes::Backlog>,
     /// For how long the first scheduled event has been due, or zero.
     pub overdue: Option<Duration>,
@@ -440,6 +454,23 @@ impl Writers {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn counts_by_type_are_kept_only_for_a_large_backlog_that_waits_behind_a_failing_event() {
+        let sample = |first: i64, pending: i64, failing: i64| Figures {
+            pending: Some(Pending { count: status::capped(pending), first: Some(first), oldest_age: None }),
+            retries: Some((status::capped(failing), status::capped(failing))),
+            backlog: vec![routes::Backlog::default()],
+            ..Figures::default()
+        };
+        let held_up = sample(7, 300_000, 1);
+
+        assert!(is_held_up_as_before(&held_up, &held_up));
+        assert!(!is_held_up_as_before(&sample(8, 300_000, 1), &held_up), "the first event is gone");
+        assert!(!is_held_up_as_before(&sample(7, 10_000, 1), &held_up), "the backlog is small");
+        assert!(!is_held_up_as_before(&sample(7, 300_000, 0), &held_up), "no event is failing");
+        assert!(!is_held_up_as_before(&held_up, &Figures { backlog: Vec::new(), ..held_up.clone() }), "not counted");
+    }
 
     #[test]
     fn age_of_transaction_with_hidden_start_time_counts_from_when_it_was_first_seen() {

@@ -177,7 +177,7 @@ pub(super) struct WorkFingerprint(pub(super) String);
 pub struct Backlog {
     /// Events that are committed and not yet acknowledged.
     pub pending: u64,
-    /// The age of the oldest of them.
+    /// The age of the first of them.
     pub oldest_age: Duration,
     /// For how long the first scheduled event has been due, or zero.
     pub overdue: Duration,

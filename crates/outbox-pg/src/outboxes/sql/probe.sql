@@ -18,8 +18,9 @@ SELECT e.pending, ((extract(epoch FROM now()) - extract(epoch FROM e.oldest)) * 
                            r.attempts, s.due,
                            (SELECT md5(concat(fingerprint, paused_routes::text)) FROM {schema}.config_in_force))
        END AS work
-  FROM (SELECT count(*) AS pending, min(created_at) AS oldest
-          FROM (SELECT created_at FROM {schema}.events ORDER BY id LIMIT 10000) AS capped) AS e,
+  FROM (SELECT pending, (SELECT created_at FROM {schema}.events WHERE id = first_id AND isfinite(created_at)) AS oldest
+          FROM (SELECT count(*) AS pending, min(id) AS first_id
+                  FROM (SELECT id FROM {schema}.events ORDER BY id LIMIT 10000) AS capped) AS counted) AS e,
        (SELECT count(*) FILTER (WHERE NOT blocked) AS retrying, count(*) FILTER (WHERE blocked) AS blocked,
                count(*) FILTER (WHERE is_tried AND next_attempt_at <= now()) AS due, sum(attempts) AS attempts,
                min(next_attempt_at) FILTER (WHERE is_tried AND next_attempt_at > now() AND isfinite(next_attempt_at)) AS next
