@@ -88,6 +88,7 @@ impl Lane for PgLane {
         // These come first, because `Lane` promises that they apply even if the read fails or is cancelled.
         self.state.cursor.forget(&request.forget);
         self.state.cursor.mark_spilled(&request.dropped);
+        self.state.planner.record_spilled(request.dropped.len());
 
         let ReadRequest { max_events, max_bytes, .. } = request;
         let mut batch = match request.scope {

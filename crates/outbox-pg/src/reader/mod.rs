@@ -81,7 +81,7 @@
 //!    for an earlier snapshot, so it holds for every later one (F5). The read starts at the same ID as a sampled read,
 //!    excludes the same IDs and scans one snapshot in ID order, so steps 4 and 5 apply unchanged. Only the look-back
 //!    grows. The sequence value that the read sees proves nothing about writers and only bounds the look-back: after
-//!    1,000 IDs or 5 to 60 s, the next read is sampled.
+//!    1,000 IDs, 32 spilled events or 5 to 60 s, the next read is sampled.
 //!    - Its start is chosen before its snapshot exists. If the snapshot shows that a long writer has ended, the rows
 //!      are discarded, and a sampled read applies step 7.
 //!    - The rows are also discarded if the page is full or a table was rewritten.

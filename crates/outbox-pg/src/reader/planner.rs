@@ -35,6 +35,10 @@ const SHORT_SAMPLE_INTERVAL: Duration = Duration::from_secs(5);
 /// [`SHORT_SAMPLE_INTERVAL`] apart would pay for a sample with each of them.
 const LARGE_LAG: i64 = 32;
 
+/// A read is sampled once the relay has spilled this many events since the last sample, as it does behind a blocked
+/// event. Unlike delivered events they stay in the table, so each read fetches them until the watermark passes them.
+const MAX_SPILLED_PER_SAMPLE: usize = 32;
+
 /// Plans the reads of one reader, from the outcomes of its earlier ones.
 #[derive(Debug)]
 pub(super) struct Planner {
@@ -44,6 +48,7 @@ pub(super) struct Planner {
     is_recovering: bool,
     /// When the last sample was taken.
     sampled_at: Instant,
+    spilled_since_sample: usize,
     normal_range: ScanRange,
     /// A narrower range, which keeps a read that skips unwanted events brief. The relay cannot load the skipped events
     /// while that read runs.
@@ -56,6 +61,7 @@ impl Planner {
             last_read: LastRead::Inconclusive,
             is_recovering: false,
             sampled_at: now,
+            spilled_since_sample: 0,
             normal_range: ScanRange::default(),
             short_range: ScanRange::short(),
         }
@@ -87,7 +93,8 @@ impl Planner {
 
     fn is_sample_due(&self, watermark_lag: i64, now: Instant) -> bool {
         let interval = if watermark_lag >= LARGE_LAG { SHORT_SAMPLE_INTERVAL } else { SAMPLE_INTERVAL };
-        watermark_lag > 0 && now - self.sampled_at >= interval
+        let is_old = now - self.sampled_at >= interval;
+        watermark_lag > 0 && (is_old || self.spilled_since_sample >= MAX_SPILLED_PER_SAMPLE)
     }
 
     pub(super) fn plan_sampled<'a>(&self, inputs: ReadInputs<'a>, read_limit: &ReadLimit) -> SampledPlan<'a> {
@@ -151,6 +158,11 @@ impl Planner {
 
     pub(super) fn record_sample(&mut self, now: Instant) {
         self.sampled_at = now;
+        self.spilled_since_sample = 0;
+    }
+
+    pub(super) fn record_spilled(&mut self, events: usize) {
+        self.spilled_since_sample = self.spilled_since_sample.saturating_add(events);
     }
 
     pub(super) fn record_sampled_success(&mut self, plan: SampledPlan<'_>, outcome: SampledOutcome) {
@@ -315,6 +327,23 @@ mod tests {
         assert!(plan(&planner, &none, 0, now).is_some());
         planner.record_sampled_failure();
         assert!(plan(&planner, &none, 0, now).unwrap().max_ids.is_some(), "dead rows may have caused the failure");
+    }
+
+    #[test]
+    fn spilled_events_bring_the_next_sample_forward() {
+        let now = Instant::now();
+        let none = Unwanted::default();
+        let mut planner = Planner::new(now);
+        planner.record_quick_success(1);
+
+        planner.record_spilled(MAX_SPILLED_PER_SAMPLE - 1);
+        assert!(plan(&planner, &none, 100, now).is_none());
+        planner.record_spilled(1);
+        assert!(plan(&planner, &none, 100, now).is_some());
+        assert!(plan(&planner, &none, 0, now).is_none(), "the watermark has passed them");
+
+        planner.record_sample(now);
+        assert!(plan(&planner, &none, 100, now).is_none());
     }
 
     /// A range that grew over a gap may hold too many rows to scan within the timeout, however often it is tried.
