@@ -4,17 +4,19 @@
 //! handles several events at once, which only lowers the counts.
 //!
 //! Lease renewals, gauges and new connections come less often than a measurement lasts, so it may contain none or all
-//! of them. Statements that ran only once therefore have a budget of their own.
+//! of them. Statements that ran only once therefore have a budget of their own. So has each call of the gauges
+//! that count a blocked aggregate's events.
 
 use std::time::{Duration, Instant};
 
 use outbox_core::{Envelope, NewEvent, Payload};
 use outbox_fixtures::subscription::Subscription;
+use outbox_pg::{SchemaName, status};
 use outbox_testkit::services::postgres::Options;
-use sqlx::PgConnection;
+use sqlx::{Connection as _, PgConnection};
 use tokio::time::{MissedTickBehavior, interval};
 
-use crate::fixtures::database::{Database, run};
+use crate::fixtures::database::{Database, number, run};
 use crate::fixtures::deadline::until;
 use crate::fixtures::destination::{Destination as _, WebhookEndpoint};
 use crate::fixtures::relay::RelayConfig;
@@ -37,6 +39,22 @@ const FILL_OUTBOX: &str = "
 const FILL_INBOX: &str = "INSERT INTO inbox.processed_events (consumer, event_id)
     SELECT 'billing', gen_random_uuid() FROM generate_series(1, 50000)";
 
+/// One rejected event and its successors, which fill about 2,800 pages.
+const BLOCK_AGGREGATE: &str = "
+    WITH added AS (
+      INSERT INTO outbox.events (aggregate_type, aggregate_id, event_type, payload)
+      SELECT 'order', 'blocked', 'placed', to_json(repeat('x', 300)) FROM generate_series(1, 50000) RETURNING *
+    )
+    INSERT INTO outbox.retries (id, event_id, bucket, aggregate_type, aggregate_id, blocked, last_error_kind)
+    SELECT id, event_id, bucket, aggregate_type, aggregate_id, true, 'rejected' FROM added ORDER BY id LIMIT 1";
+
+/// How the statements of the gauges that count pending events begin.
+const BACKLOG_GAUGES: [&str; 3] = ["WITH capped AS", "SELECT convert_to(aggregate_type", "WITH size AS"];
+/// Enough for the 10,000 rows that such a statement counts, and for a new connection's catalogs.
+const PAGES_PER_GAUGE: f64 = 2000.0;
+/// How the statement begins that looks for operators' changes to blocked events.
+const REFRESH: &str = "SELECT e.id IS NOT NULL AS there";
+
 #[derive(Debug, Clone, Copy)]
 struct Cost {
     statements: f64,
@@ -47,6 +65,8 @@ struct Cost {
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum Path {
     Relay,
+    /// Like `Relay`, but each transaction also adds an event to a blocked aggregate.
+    Blocked,
     History,
     Scheduled,
     Consumer,
@@ -58,6 +78,7 @@ impl Path {
     const fn per_event(self) -> Cost {
         let (statements, pages) = match self {
             Self::Relay => (4.0, 8.0),
+            Self::Blocked => (6.0, 28.0),
             Self::History => (4.0, 10.0),
             Self::Scheduled => (3.0, 16.0),
             Self::Consumer => (6.0, 34.0),
@@ -84,7 +105,7 @@ impl Path {
         };
 
         let config = match self {
-            Self::Relay | Self::Scheduled => to_endpoint("route.0"),
+            Self::Relay | Self::Blocked | Self::Scheduled => to_endpoint("route.0"),
             Self::History => to_endpoint("route.0").with("history.keep", "7d"),
             Self::Consumer => {
                 let [_, url] = subscription.unwrap().urls();
@@ -101,6 +122,9 @@ impl Path {
         };
         call(&config, &["migrate", "up"]);
 
+        if self == Self::Blocked {
+            db.psql(BLOCK_AGGREGATE);
+        }
         if self == Self::Capture {
             db.psql("CREATE TABLE outboxevent (id uuid PRIMARY KEY, aggregatetype text, aggregateid text, type text, payload jsonb)");
             db.psql(&call(&config, &["wal", "sql"]));
@@ -113,6 +137,9 @@ impl Path {
     const fn insert(self) -> Option<&'static str> {
         Some(match self {
             Self::Relay | Self::History | Self::Queue => "SELECT outbox.enqueue('order', '1', 'placed', '{}')",
+            Self::Blocked => {
+                "SELECT outbox.enqueue('order', 'blocked', 'placed', '{}'), outbox.enqueue('order', '1', 'placed', '{}')"
+            }
             Self::Scheduled => {
                 "INSERT INTO outbox.scheduled (aggregate_type, aggregate_id, event_type, payload, due_at)
                  VALUES ('order', '1', 'placed', '{}', now())"
@@ -128,7 +155,6 @@ struct Statement {
     calls: f64,
     plans: f64,
     pages: f64,
-    #[expect(dead_code, reason = "shown if the test fails")]
     text: String,
 }
 
@@ -188,8 +214,12 @@ async fn stays_within_its_budget(path: Path) {
         let started = Instant::now();
         run(&mut conn, "SELECT pg_stat_statements_reset()").await;
         deliver(&mut conn, EVENTS).await;
-        let statements = statements(&mut conn).await;
+        let mut statements = statements(&mut conn).await;
         let seconds = started.elapsed().as_secs_f64();
+
+        if path == Path::Blocked {
+            check_blocked_timers(&mut statements, seconds);
+        }
 
         let (repeated, once): (Vec<_>, Vec<_>) = statements.into_iter().partition(|row| row.calls > 1.0);
         let budget = |part: fn(Cost) -> f64| part(path.per_event()) * EVENTS as f64 + part(PER_SECOND) * seconds;
@@ -201,6 +231,40 @@ async fn stays_within_its_budget(path: Path) {
         assert_within(budget, &repeated, &format!("{path:?}, {tables} tables"));
         assert_within(ONCE, &once, &format!("{path:?}, {tables} tables, slow timers"));
     }
+
+    if path == Path::Blocked {
+        check_blocked_events(&mut conn).await;
+    }
+}
+
+/// Checks the periodic statements that a blocked aggregate makes more expensive, and removes the gauges from the list.
+fn check_blocked_timers(statements: &mut Vec<Statement>, seconds: f64) {
+    for gauge in statements.extract_if(.., |row| BACKLOG_GAUGES.iter().any(|start| row.text.contains(start))) {
+        // A statement may have been planned, but not yet have finished.
+        assert!(gauge.pages <= PAGES_PER_GAUGE * gauge.calls.max(gauge.plans), "{gauge:#?}");
+    }
+
+    // It starts at most once a second, and one call may have started before the measurement.
+    for refresh in statements.iter().filter(|row| row.text.contains(REFRESH)) {
+        assert!(refresh.calls <= seconds + 2.0, "in {seconds} s: {refresh:#?}");
+    }
+}
+
+/// Checks that the blocked aggregate still has all its events, and that their gauge needs only the index after vacuum.
+async fn check_blocked_events(conn: &mut PgConnection) {
+    const TABLE_PAGES: &str = "SELECT pg_stat_get_xact_blocks_fetched('outbox.events'::regclass)";
+
+    let waiting = number(conn, "SELECT count(*) FROM outbox.events WHERE aggregate_id = 'blocked'").await;
+    assert_eq!(usize::try_from(waiting).unwrap(), 50_000 + 2 * (1 + WARM_UP_EVENTS + EVENTS));
+
+    run(conn, "VACUUM outbox.events").await;
+    let mut tx = conn.begin().await.unwrap();
+    let before = number(&mut tx, TABLE_PAGES).await;
+    let pending = status::pending(&mut tx, &SchemaName::default(), 0).await.unwrap();
+    let pages = number(&mut tx, TABLE_PAGES).await - before;
+
+    assert!(pending.count.rows > status::COUNT_LIMIT && pending.oldest_age.is_some(), "{pending:?}");
+    assert!(pages < 100, "the gauge has read {pages} pages of the table");
 }
 
 fn assert_within(budget: Cost, statements: &[Statement], case: &str) {
@@ -218,6 +282,11 @@ fn assert_within(budget: Cost, statements: &[Statement], case: &str) {
 #[tokio::test(flavor = "multi_thread")]
 async fn relay() {
     Box::pin(stays_within_its_budget(Path::Relay)).await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn blocked_aggregate() {
+    Box::pin(stays_within_its_budget(Path::Blocked)).await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
