@@ -88,6 +88,11 @@ const SCENARIOS: &[Scenario] = &[
         run: |settings, _| Box::pin(everyday::queues::run(settings)),
     },
     Scenario {
+        name: "behind-blocked",
+        about: "pages per healthy event and peak memory, with 30,000 and 300,000 events behind a blocked one",
+        run: |settings, _| Box::pin(everyday::behind_blocked::run(settings)),
+    },
+    Scenario {
         name: "capture",
         about: "change data capture and direct inserts against Debezium; needs a JDK and Maven",
         run: |settings, _| Box::pin(capture::run(settings)),

@@ -1,5 +1,6 @@
 //! The relay's cost to PostgreSQL and its latency when events arrive one at a time, against the textbook relay.
 
+pub(crate) mod behind_blocked;
 pub(crate) mod held_snapshot;
 pub(crate) mod queues;
 pub(crate) mod service;
