@@ -146,6 +146,17 @@ pub trait Store: fmt::Debug + Send + Sync + 'static {
     /// Fails on a database error.
     async fn retry_states(&self, route: &str, waiting: &[(i64, EventId)]) -> Result<Vec<RetryState>, StoreError>;
 
+    /// Returns a value that changes after an operator has retried or skipped events. It may also change at other times.
+    ///
+    /// A relay with many waiting events then reads all their [states](Self::retry_states) at once. With the default,
+    /// which is constant, it reads 1,000 states per second.
+    ///
+    /// # Errors
+    /// Fails on a database error.
+    async fn operator_mark(&self, _route: &str) -> Result<u64, StoreError> {
+        Ok(0)
+    }
+
     /// Returns whether an operator had paused the route as of the last [`acquire`](Self::acquire) or
     /// [`renew`](Self::renew). Does no I/O. A relay keeps the leases of a paused route but publishes nothing.
     fn is_paused(&self, route: &str) -> bool;

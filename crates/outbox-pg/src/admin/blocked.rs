@@ -1,7 +1,7 @@
 //! Blocked events. A failed event holds up its aggregate until it is delivered or skipped. One that has only used up
 //! its attempts is tried again every `retry_max`, and any other waits for an operator.
 //!
-//! A running relay notices a retry or skip within its poll interval. It takes up to a second instead if that interval
+//! A running relay notices a retry or skip within its poll interval. It takes about a second instead if that interval
 //! is longer than a second, or if many events are waiting.
 
 use std::time::Duration;
@@ -127,7 +127,7 @@ pub async fn retry(
     after: i64,
 ) -> Result<Changed, QueryError> {
     let change = change_of_blocked("blocked retry", include_str!("sql/blocked_retry.sql"));
-    Ok(change.apply(conn, schema, selector, operator, after).await?)
+    Ok(change.apply_and_signal(conn, schema, selector, operator, after).await?)
 }
 
 /// Moves blocked events with ids above `after` to the dead letters, unblocking their aggregates. Writes an audit
@@ -143,7 +143,7 @@ pub async fn skip(
     after: i64,
 ) -> Result<Changed, QueryError> {
     let change = change_of_blocked("blocked skip", include_str!("sql/blocked_skip.sql"));
-    Ok(change.apply(conn, schema, selector, operator, after).await?)
+    Ok(change.apply_and_signal(conn, schema, selector, operator, after).await?)
 }
 
 const fn change_of_blocked(action: &'static str, change_sql: &'static str) -> Change {

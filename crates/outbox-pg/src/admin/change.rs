@@ -62,6 +62,27 @@ impl Change {
         }
     }
 
+    /// Like [`apply`](Self::apply), for retrying or blocked events, whose state relays keep in memory.
+    pub(super) async fn apply_and_signal(
+        &self,
+        conn: &mut PgConnection,
+        schema: &SchemaName,
+        selector: &Selector,
+        operator: &Operator,
+        after: i64,
+    ) -> Result<Changed, sqlx::Error> {
+        let changed = self.apply(conn, schema, selector, operator, after).await?;
+
+        // The signal has its own transaction, so that a change never holds a lock that relays need for a takeover. Its
+        // failure is not that of the change, which has committed and which relays also find by themselves.
+        if changed.affected > 0
+            && let Err(error) = operator::signal_relays(conn, schema).await
+        {
+            tracing::warn!(%error, "cannot signal the change; relays check 1,000 waiting events per second");
+        }
+        Ok(changed)
+    }
+
     async fn try_apply(
         &self,
         conn: &mut PgConnection,

@@ -114,6 +114,16 @@ pub(crate) async fn begin<'c>(
     Ok(transaction)
 }
 
+/// Changes the [operator mark](outbox_core::Store::operator_mark), so that relays check their waiting events now.
+pub(super) async fn signal_relays(conn: &mut PgConnection, schema: &SchemaName) -> Result<(), sqlx::Error> {
+    let begin = Begin::new(schema, LockWait::Moderate).sql(STATEMENT_LIMIT);
+    let mut transaction = conn.begin_with(AssertSqlSafe(begin)).await?;
+
+    let signal = statement::query(AssertSqlSafe(schema.sql(include_str!("sql/operator_signal.sql"))));
+    transaction.execute(signal).await?;
+    transaction.commit().await
+}
+
 /// Records a change in the `audit` table, in the transaction that makes it.
 pub(crate) async fn audit(
     transaction: &mut PgConnection,

@@ -76,7 +76,7 @@ pub async fn retry_now(
         extra_parameter: ExtraParameter::None,
         limit: MAX_CHANGED,
     };
-    Ok(change.apply(conn, schema, selector, operator, after).await?)
+    Ok(change.apply_and_signal(conn, schema, selector, operator, after).await?)
 }
 
 impl Waiting {

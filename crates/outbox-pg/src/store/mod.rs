@@ -346,6 +346,10 @@ impl Store for PgStore {
     async fn retry_states(&self, route: &str, waiting: &[(i64, EventId)]) -> Result<Vec<RetryState>, StoreError> {
         write_back::retry_states(&self.sessions(route), &self.sql.write_back, waiting).await
     }
+
+    async fn operator_mark(&self, route: &str) -> Result<u64, StoreError> {
+        write_back::operator_mark(&self.sessions(route), &self.sql.write_back).await
+    }
 }
 
 /// The store's SQL, with the schema name filled in.

@@ -3,12 +3,12 @@
 
 use std::time::Duration;
 
-use outbox_core::EventId;
+use outbox_core::{EventId, Store as _};
 use outbox_fixtures::committed;
 use outbox_fixtures::tier::workload;
 use outbox_pg::blocked::{list, retry, skip};
 use outbox_pg::operator::{Changed, Operator, Selector};
-use outbox_pg::{Outbox, SchemaName, migrate, retries};
+use outbox_pg::{Outbox, PgConfig, PgStore, SchemaName, migrate, retries};
 use sqlx::{AssertSqlSafe, PgConnection};
 use uuid::Uuid;
 
@@ -85,6 +85,28 @@ async fn blocked_and_retrying_events_are_listed_by_page_and_selector() {
     {
         assert_eq!(waiting(&Selector::default(), next_attempt).await[0].due_in, due_in, "{next_attempt}");
     }
+}
+
+#[tokio::test]
+async fn each_change_to_waiting_events_changes_the_operator_mark() {
+    let (database, _) = prepared("blocked_mark").await;
+    let (mut conn, schema) = (database.connect().await, SchemaName::default());
+    let store = PgStore::new(&PgConfig::new(database.url()), "test").unwrap();
+    let mut marks = vec![store.operator_mark("default").await.unwrap()];
+
+    retry(&mut conn, &schema, &of_type("absent"), &operator(), 0).await.unwrap();
+    assert_eq!(store.operator_mark("default").await.unwrap(), marks[0], "no event was changed");
+
+    retry(&mut conn, &schema, &of_type("odd"), &operator(), 0).await.unwrap();
+    marks.push(store.operator_mark("default").await.unwrap());
+    skip(&mut conn, &schema, &of_type("even"), &operator(), 0).await.unwrap();
+    marks.push(store.operator_mark("default").await.unwrap());
+    retries::retry_now(&mut conn, &schema, &Selector::default(), &operator(), 0).await.unwrap();
+    marks.push(store.operator_mark("default").await.unwrap());
+
+    marks.dedup();
+    assert_eq!(marks.len(), 4, "{marks:?}");
+    store.close().await;
 }
 
 #[tokio::test]

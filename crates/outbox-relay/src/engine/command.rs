@@ -35,6 +35,8 @@ pub(super) enum Command {
     Sweep { lane: Box<dyn Lane>, after_id: i64 },
     /// Reads the stored state of waiting events, which an operator may have changed.
     ReadRetryStates { events: Vec<Waiting> },
+    /// Reads the value that changes whenever an operator retries or skips events.
+    ReadOperatorMark,
     /// Publishes a batch, unless `lease_expires` has passed.
     Publish { batch: Vec<InFlight>, purpose: Purpose, lease_expires: Instant },
     /// Checks the destination's health.
@@ -75,6 +77,7 @@ pub(super) enum Response {
     Read { lane: Box<dyn Lane>, kind: ReadKind, result: StoreResult<ReadBatch> },
     Swept { lane: Box<dyn Lane>, result: StoreResult<SweepPage> },
     RetryStatesRead { events: Vec<Waiting>, result: StoreResult<Vec<RetryState>> },
+    OperatorMarkRead(StoreResult<u64>),
     Published { batch: Vec<InFlight>, purpose: Purpose, result: Published },
     HealthChecked(Result<(), PublishError>),
     CrashIsolationLocked(OwnedMutexGuard<()>),

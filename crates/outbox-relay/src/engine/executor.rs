@@ -90,6 +90,7 @@ impl Executor {
                 let result = store.retry_states(route, &ids).await;
                 Response::RetryStatesRead { events, result: expect_len(result, ids.len()) }
             }
+            Command::ReadOperatorMark => Response::OperatorMarkRead(store.operator_mark(route).await),
 
             // Check the lease again, because the process may have been suspended since the pipeline issued the command.
             Command::Publish { batch, purpose, lease_expires } if started >= lease_expires => {

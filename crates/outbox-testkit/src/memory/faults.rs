@@ -34,7 +34,8 @@ pub enum Call {
     WriteBack,
     /// `Store::forget_deaths`, which resets the crash counts of buckets.
     ForgetDeaths,
-    /// `Store::retry_states`, which reads the stored state of events that are waiting for a retry.
+    /// `Store::retry_states`, which reads the stored state of events that are waiting for a retry, and
+    /// `Store::operator_mark`.
     RetryStates,
 }
 

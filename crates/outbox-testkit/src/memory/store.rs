@@ -58,6 +58,14 @@ impl MemoryStore {
         self.connection.database.statement(work)
     }
 
+    /// Runs a statement as an operator's command, which changes the operator mark.
+    fn command<T>(&self, work: impl FnOnce(&mut Tables, Instant) -> T) -> T {
+        self.statement(|tables, now| {
+            tables.operator_mark += 1;
+            work(tables, now)
+        })
+    }
+
     /// Writes an event and commits.
     ///
     /// # Panics
@@ -206,12 +214,12 @@ impl MemoryStore {
 
     /// Makes a waiting event due now, as an operator would. Returns `false` if it has no retry row.
     pub fn make_due(&self, id: i64) -> bool {
-        self.statement(|tables, now| tables.retries.get_mut(&id).map(|row| row.due = now).is_some())
+        self.command(|tables, now| tables.retries.get_mut(&id).map(|row| row.due = now).is_some())
     }
 
     /// Unblocks an event, resets its attempts and crashes, and makes it due now. Returns `false` if it is not blocked.
     pub fn unblock(&self, id: i64) -> bool {
-        self.statement(|tables, now| {
+        self.command(|tables, now| {
             let blocked = tables.retries.get_mut(&id).filter(|row| row.blocked);
             let unblock = |row: &mut RetryRow| {
                 (row.attempts, row.crashes, row.blocked, row.due) = (0, 0, false, now);
@@ -227,7 +235,7 @@ impl MemoryStore {
 
     /// Deletes an event but not its retry row. Returns `false` if the event does not exist.
     pub fn delete_event(&self, id: i64) -> bool {
-        self.statement(|tables, _| tables.rows.remove(&id).is_some())
+        self.command(|tables, _| tables.rows.remove(&id).is_some())
     }
 
     /// The number of calls of this kind made by this relay, including refused ones.
@@ -345,5 +353,9 @@ impl Store for MemoryStore {
             waiting.iter().map(|(id, event_id)| tables.retry_state(*id, *event_id, now)).collect()
         };
         self.connection.call(Call::RetryStates, work).await
+    }
+
+    async fn operator_mark(&self, _route: &str) -> Result<u64, StoreError> {
+        self.connection.call(Call::RetryStates, |tables, _| tables.operator_mark).await
     }
 }

@@ -106,6 +106,8 @@ pub(super) struct Tables {
     pub(super) rows_scanned: u64,
     /// Incremented when the server is replaced or the sequence is reset.
     pub(super) epoch: u64,
+    /// Incremented by the changes that stand for an operator's command.
+    pub(super) operator_mark: u64,
 }
 
 /// The events of a store at one moment.

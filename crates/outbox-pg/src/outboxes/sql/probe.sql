@@ -2,7 +2,7 @@
 -- and when its next event is due.
 -- `work` changes whenever a relay might be able to publish something that it could not before: an event is added or
 -- removed, a retry or scheduled event becomes due, an operator unblocks an event or resumes a route, or the routes
--- change. Each count stops at 10,000 rows.
+-- change. Each count stops at 10,000 rows, so `work` also has the mark of operator_mark.sql, which covers routes too.
 -- `is_tried` must agree with BlockReason::of_kind. `attempts` tells an event that is due again from one that still is.
 -- Index: events_pkey, retries_next_attempt_at, scheduled_due_at, dead_letters_pkey. Locks: AccessShareLock.
 SELECT e.pending, ((extract(epoch FROM now()) - extract(epoch FROM e.oldest)) * 1000)::bigint AS oldest_ms,
@@ -16,7 +16,7 @@ SELECT e.pending, ((extract(epoch FROM now()) - extract(epoch FROM e.oldest)) * 
        CASE WHEN e.pending > 0 OR s.due > 0
             THEN concat_ws(' ', e.pending, (SELECT max(id) FROM {schema}.events), r.retrying, r.blocked, r.due,
                            r.attempts, s.due,
-                           (SELECT md5(concat(fingerprint, paused_routes::text)) FROM {schema}.config_in_force))
+                           (SELECT xmin::text FROM {schema}.config_in_force))
        END AS work
   FROM (SELECT count(*) AS pending, min(created_at) AS oldest
           FROM (SELECT created_at FROM {schema}.events ORDER BY id LIMIT 10000) AS capped) AS e,

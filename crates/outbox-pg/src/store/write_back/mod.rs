@@ -79,6 +79,20 @@ pub(crate) async fn retry_states(
     sessions.within("reading retry state", sql.deadline, work).await
 }
 
+/// Reads the value that changes after each retry or skip by an operator.
+pub(crate) async fn operator_mark(sessions: &Sessions, sql: &WriteBackSql) -> Result<u64, StoreError> {
+    let work = async {
+        let mut session = sessions.open().await?;
+        session.begin(&sql.begin, sql.deadline).await?;
+        let row = session.connection().fetch_one(statement::query(AssertSqlSafe(&*sql.operator_mark))).await?;
+        session.commit().await?;
+
+        let mark: i64 = row.try_get("mark")?;
+        Ok(mark.unsigned_abs())
+    };
+    sessions.within("reading retry state", sql.deadline, work).await
+}
+
 /// Decodes a row of `retry_states.sql`.
 fn decode_retry_state(row: &PgRow) -> Result<RetryState, sqlx::Error> {
     const EVENT_EXISTS_COLUMN: &str = "there";
@@ -108,6 +122,7 @@ pub(crate) struct WriteBackSql {
     delete_orphaned_retries: Arc<str>,
     move_to_dead_letters: Arc<str>,
     retry_states: Arc<str>,
+    operator_mark: Arc<str>,
 }
 
 impl WriteBackSql {
@@ -122,6 +137,7 @@ impl WriteBackSql {
             delete_orphaned_retries: schema.sql(include_str!("../sql/retry_gone.sql")),
             move_to_dead_letters: schema.sql(include_str!("../sql/bury.sql")),
             retry_states: schema.sql(include_str!("../sql/retry_states.sql")),
+            operator_mark: schema.sql(include_str!("../sql/operator_mark.sql")),
         }
     }
 }

@@ -1,4 +1,8 @@
 //! Compares waiting events with the store, to pick up retries, skips and deletions made by operators.
+//!
+//! One page of events is compared each second, which finds any change, even one made in SQL. If the events fill more
+//! than a page, the store's [operator mark](outbox_core::Store::operator_mark) is watched too. A new mark starts a
+//! *pass*, which compares all delayed and blocked events without a pause.
 
 use std::time::Duration;
 
@@ -18,26 +22,65 @@ const PAGE: usize = 1_000;
 /// costs no more than an idle poll.
 const SMALL_PAGE: usize = 100;
 
+const MARK_INTERVAL: Duration = Duration::from_millis(250);
+
+/// The size of a page in a pass. It is large, so that a distant database adds few round trips.
+const PASS_PAGE: usize = 5_000;
+
 /// Checks the waiting events periodically, one page at a time.
 #[derive(Debug)]
 pub(in crate::engine) struct Refresh {
     due: Instant,
-    /// Where the next page starts among the delayed and blocked events.
+    /// Where the next periodic page starts among the delayed and blocked events.
     offset: usize,
+    /// The mark that started the latest pass.
+    mark: Option<u64>,
+    /// When to read the mark again, if that is still needed then.
+    mark_due: Instant,
+    /// During a pass, the row ID after which it continues.
+    pass_after: Option<i64>,
     in_flight: bool,
 }
 
 impl Refresh {
     pub(in crate::engine) fn new(now: Instant) -> Self {
-        Self { due: now + INTERVAL, offset: 0, in_flight: false }
+        Self { due: now + INTERVAL, offset: 0, mark: None, mark_due: now, pass_after: None, in_flight: false }
     }
 
-    pub(in crate::engine) fn deadline(&self) -> Instant {
-        self.due
+    pub(in crate::engine) fn deadlines(&self) -> [Instant; 2] {
+        [self.due, self.mark_due]
     }
 
     pub(in crate::engine) fn poll(&mut self, cx: &mut Context<'_>) -> Option<Command> {
-        if self.in_flight || cx.now < self.due {
+        if self.in_flight {
+            return None;
+        }
+
+        let command = self.continue_pass(cx).or_else(|| self.read_mark(cx)).or_else(|| self.read_periodic_page(cx));
+        self.in_flight = command.is_some();
+        command
+    }
+
+    fn continue_pass(&mut self, cx: &Context<'_>) -> Option<Command> {
+        let waiting = cx.queue.begin_refresh_after(self.pass_after?, PASS_PAGE);
+        let Some(last) = waiting.last() else {
+            self.pass_after = None;
+            // Leave a turn for the periodic page, even if operators keep changing the mark.
+            self.mark_due = cx.now + MARK_INTERVAL;
+            return None;
+        };
+
+        self.pass_after = Some(last.id);
+        Some(Command::ReadRetryStates { events: waiting })
+    }
+
+    fn read_mark(&self, cx: &Context<'_>) -> Option<Command> {
+        let is_due = cx.now >= self.mark_due && cx.queue.delayed_or_blocked_count() > PAGE;
+        is_due.then_some(Command::ReadOperatorMark)
+    }
+
+    fn read_periodic_page(&mut self, cx: &mut Context<'_>) -> Option<Command> {
+        if cx.now < self.due {
             return None;
         }
         self.due = cx.now + INTERVAL;
@@ -60,8 +103,22 @@ impl Refresh {
             self.due = cx.now + cx.config.poll_interval.min(INTERVAL);
         }
 
-        self.in_flight = true;
         Some(Command::ReadRetryStates { events: waiting })
+    }
+
+    /// Starts a pass if the mark is new. The mark is read before the pass, so a change during one starts another.
+    pub(in crate::engine) fn on_mark_read(&mut self, cx: &mut Context<'_>, result: StoreResult<u64>) {
+        self.in_flight = false;
+        self.mark_due = cx.now + MARK_INTERVAL;
+
+        match result {
+            Ok(mark) if self.mark == Some(mark) => {}
+            Ok(mark) => {
+                self.mark = Some(mark);
+                self.pass_after = Some(0);
+            }
+            Err(error) => cx.report_and_back_off(StoreCall::Refresh, &error),
+        }
     }
 
     /// Applies the stored state of the waiting events, and returns those that an operator has deleted.
@@ -76,6 +133,10 @@ impl Refresh {
         let states = match result {
             Ok(states) => states,
             Err(error) => {
+                // A pass repeats its failed page.
+                if let (Some(after), Some(first)) = (&mut self.pass_after, waiting.first()) {
+                    *after = first.id - 1;
+                }
                 cx.report_and_back_off(StoreCall::Refresh, &error);
                 return Vec::new();
             }

@@ -275,8 +275,9 @@ impl<'a> Pipeline<'a> {
         let cx = &self.cx;
         let grace_ends = self.stopping.and_then(Stopping::grace_ends);
 
-        [Some(cx.store_ready_at()), Some(self.refresh.deadline()), cx.queue.next_due(), grace_ends]
+        [Some(cx.store_ready_at()), cx.queue.next_due(), grace_ends]
             .into_iter()
+            .chain(self.refresh.deadlines().map(Some))
             .chain(self.lease.deadlines(cx))
             .chain(self.fetch.deadlines())
             .chain(self.dispatch.deadlines(cx.now))
@@ -337,6 +338,7 @@ impl<'a> Pipeline<'a> {
                     self.completion.enqueue(cx, event, StoreAction::RemoveRetryRow);
                 }
             }
+            Response::OperatorMarkRead(result) => self.refresh.on_mark_read(cx, result),
 
             Response::Published { batch, purpose, result } => self.dispatch.on_published(cx, batch, &purpose, result),
             Response::HealthChecked(result) => self.dispatch.on_health_checked(cx, result),

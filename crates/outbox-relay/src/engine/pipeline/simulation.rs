@@ -264,7 +264,7 @@ impl World {
             Command::ResetCrashes { .. } => Call::ForgetDeaths,
             Command::Read { .. } => Call::Read,
             Command::Sweep { .. } => Call::Sweep,
-            Command::ReadRetryStates { .. } => Call::RetryStates,
+            Command::ReadRetryStates { .. } | Command::ReadOperatorMark => Call::RetryStates,
             Command::Settle { .. } => Call::Settle,
             Command::WriteBack { .. } => Call::WriteBack,
             Command::Publish { .. } | Command::CheckHealth | Command::LockCrashIsolation => return,

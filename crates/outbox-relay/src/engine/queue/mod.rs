@@ -528,6 +528,11 @@ impl Queue {
         refresh::page(&self.keys, evicted, offset, max)
     }
 
+    /// Like [`Queue::begin_refresh`], for the first delayed and blocked events with row IDs above `after_id`, in order.
+    pub(super) fn begin_refresh_after(&self, after_id: i64, max: usize) -> Vec<Waiting> {
+        refresh::page_after(&self.keys, self.evictor.waiters(), after_id, max)
+    }
+
     /// Applies the stored state of an event from [`Queue::begin_refresh`].
     pub(super) fn apply_stored_state(&mut self, waiting: &Waiting, stored: RetryState, now: Instant) -> Refreshed {
         refresh::apply(&mut self.scheduler(now), waiting, stored)

@@ -3,13 +3,15 @@
 //! [`page`] lists some of these events. The caller reads their stored state, and passes each to [`apply`]. Only a key's
 //! head is checked.
 
+use std::ops::Bound;
+
 use outbox_core::{EventId, RetryState, Retrying};
 
 use super::keys::Keys;
 use super::lists::Listed;
 use super::scheduler::Scheduler;
 use super::state::State;
-use super::waiters::SpilledWaiters;
+use super::waiters::{Blocked, SpilledWaiters};
 use crate::engine::event::{BoxedEvent, Event, Key};
 
 /// How many waiting events of each paused topic are checked against the store, to notice that an operator deleted them.
@@ -45,16 +47,29 @@ pub(super) fn page(keys: &Keys, spilled: &SpilledWaiters, offset: usize, max: us
     let delayed = lists.delayed().skip(offset).filter_map(|listed| waiting_head(keys, listed));
 
     let blocked_offset = offset.saturating_sub(lists.delayed().len());
-    let spilled_blocked = spilled.blocked().iter().skip(blocked_offset).map(|(&id, blocked)| Waiting {
-        id,
-        event_id: blocked.event_id,
-        queued: None,
-    });
+    let spilled_blocked = spilled.blocked().iter().skip(blocked_offset).map(|(&id, event)| waiting_spilled(id, event));
 
     let topic_paused =
         lists.first_of_paused_topics(REFRESHED_PER_TOPIC).filter_map(|listed| waiting_head(keys, listed));
 
     delayed.chain(spilled_blocked).chain(topic_paused).take(max).collect()
+}
+
+/// Returns the first `max` delayed and blocked events with row IDs above `after_id`, in order. Unlike an offset, an ID
+/// skips no event when others are unblocked or evicted between two pages.
+pub(super) fn page_after(keys: &Keys, spilled: &SpilledWaiters, after_id: i64, max: usize) -> Vec<Waiting> {
+    let delayed = keys.lists().delayed().filter_map(|listed| waiting_head(keys, listed));
+    let spilled_blocked = spilled.blocked().range((Bound::Excluded(after_id), Bound::Unbounded)).take(max);
+
+    let mut events: Vec<Waiting> = delayed.filter(|event| event.id > after_id).collect();
+    events.extend(spilled_blocked.map(|(&id, event)| waiting_spilled(id, event)));
+    events.sort_unstable_by_key(|event| event.id);
+    events.truncate(max);
+    events
+}
+
+const fn waiting_spilled(id: i64, blocked: &Blocked) -> Waiting {
+    Waiting { id, event_id: blocked.event_id, queued: None }
 }
 
 fn waiting_head(keys: &Keys, listed: Listed) -> Option<Waiting> {

@@ -170,6 +170,39 @@ async fn many_blocked_aggregates_stay_within_the_queue_limit_and_resume_in_order
     }
 }
 
+#[tokio::test(start_paused = true)]
+async fn retry_or_skip_among_many_blocked_aggregates_takes_under_a_second() {
+    // More than the relay compares with the store at once. Half of them are evicted.
+    const BLOCKED: i64 = 6_000;
+    let store = MemoryStore::new();
+    let publisher = Arc::new(MemoryPublisher::new().with_script(|_, _| Scripted::fail(ErrorKind::Rejected)));
+    insert(&store, 1..=BLOCKED);
+    let mut config = blocking();
+    config.queue_events = 3_000;
+    let running = run(config, &store, &publisher);
+    elapse(5 * SECOND).await;
+    assert_eq!(running.health.gauges().blocked, BLOCKED.unsigned_abs());
+    publisher.set_script(|_, _| Scripted::Confirm);
+
+    let mut expected = Vec::new();
+    for id in [BLOCKED, 1, BLOCKED / 2, BLOCKED - 1] {
+        assert!(store.unblock(id));
+        elapse(500 * MILLI).await;
+        expected.push(id);
+        assert_eq!(publisher.delivered_ids(), expected);
+    }
+
+    for id in [BLOCKED - 2, 2] {
+        let successor = store.insert(&event(id));
+        elapse(SECOND).await;
+        assert!(store.delete_event(id));
+        elapse(500 * MILLI).await;
+        expected.push(successor.id);
+        assert_eq!(publisher.delivered_ids(), expected);
+    }
+    running.stop().await;
+}
+
 // After a switch to `on_dead = "continue"`, new failures are dead-lettered but rejected events stay blocked.
 #[tokio::test(start_paused = true)]
 async fn blocked_events_stay_blocked_after_on_dead_is_changed_to_continue() {
