@@ -108,7 +108,8 @@ async fn try_discard(
     operator: &Operator,
     after: i64,
 ) -> Result<Discarded, sqlx::Error> {
-    let end = page_end(conn, schema, after).await?;
+    let mut tx = operator::begin(conn, schema).await?;
+    let end = page_end(&mut tx, schema, after).await?;
 
     let change = Change {
         action: "events discard",
@@ -118,7 +119,6 @@ async fn try_discard(
         limit: MAX_CHANGED,
     };
 
-    let mut tx = operator::begin(conn, schema).await?;
     let (deleted, rows) = change.apply_in(&mut tx, schema, selector, operator, after).await?;
     let changed = Changed::new(deleted.affected, deleted.next.or(end));
 

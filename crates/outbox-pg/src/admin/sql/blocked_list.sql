@@ -1,7 +1,9 @@
 -- Called by: blocked::list. Lists blocked events with their attempts and last error, and the microseconds until the
 -- next attempt of one that has only used up its attempts.
 -- $1 start ID (exclusive), $2 maximum rows, $3 to $18 as in matches.sql and in_route.sql.
--- Index: retries_pkey from $1 on. Locks: AccessShareLock.
+-- OFFSET 0 forces one index lookup per row. If the statistics say that the tables are empty, a join scans all events
+-- for every row instead.
+-- Index: retries_pkey from $1 on, events_pkey. Locks: AccessShareLock.
 SELECT r.id, r.event_id, r.aggregate_type, r.aggregate_id, e.event_type, r.attempts, r.crashes,
        coalesce(r.last_error_kind, '') AS kind, coalesce(r.last_error, '') AS error,
        CASE WHEN isfinite(r.updated_at)
@@ -10,9 +12,10 @@ SELECT r.id, r.event_id, r.aggregate_type, r.aggregate_id, e.event_type, r.attem
        CASE WHEN r.last_error_kind IN ('failed', 'unconfirmed') AND isfinite(r.next_attempt_at)
             THEN greatest((extract(epoch FROM r.next_attempt_at - clock_timestamp()) * 1000000)::bigint, 0)
             END AS due_in
-  FROM {schema}.retries AS r JOIN {schema}.events AS e ON e.id = r.id AND e.event_id = r.event_id
+  FROM {schema}.retries AS r
+ CROSS JOIN LATERAL (SELECT event_type FROM {schema}.events
+                      WHERE id = r.id AND event_id = r.event_id AND {in_route} OFFSET 0) AS e
  WHERE r.blocked AND r.id > $1
    AND {retry_matches}
-   AND ($13::text[] IS NULL OR EXISTS (SELECT FROM {schema}.events AS typed WHERE typed.id = r.id AND {in_route}))
  ORDER BY r.id
  LIMIT $2

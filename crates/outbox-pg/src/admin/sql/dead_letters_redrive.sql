@@ -6,7 +6,7 @@
 WITH moved AS (
   DELETE FROM {schema}.dead_letters
    WHERE id = ANY ($1::bigint[])
-     AND (id, event_id) IN (SELECT * FROM unnest($1::bigint[], $2::uuid[]))
+     AND ((id, event_id) IN (SELECT * FROM unnest($1::bigint[], $2::uuid[]))) IS TRUE
   RETURNING id, event_id, aggregate_type, aggregate_id, event_type, payload, payload_bytes, content_type, headers,
             created_at, died_at
 ), sent AS (

@@ -4,7 +4,7 @@
 WITH gone AS (
   DELETE FROM {schema}.scheduled
    WHERE id = ANY ($1::bigint[])
-     AND (id, event_id) IN (SELECT * FROM unnest($1::bigint[], $2::uuid[]))
+     AND ((id, event_id) IN (SELECT * FROM unnest($1::bigint[], $2::uuid[]))) IS TRUE
   RETURNING id
 )
 SELECT count(*) FROM gone

@@ -8,4 +8,5 @@ mod migrations_rows;
 mod old_snapshot;
 pub(crate) mod plans;
 mod plans_matching;
+mod plans_operator;
 mod schema_names;
