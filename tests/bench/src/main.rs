@@ -25,6 +25,7 @@ mod load_shedding;
 mod machine;
 mod maintenance;
 mod memory;
+mod operator;
 mod ordered_vs_none;
 mod outboxes;
 mod page;
@@ -121,6 +122,16 @@ const SCENARIOS: &[Scenario] = &[
         name: "verify",
         about: "time and memory of `inbox verify` at one and ten times the history",
         run: |settings, servers| Box::pin(verify::run(settings, servers)),
+    },
+    Scenario {
+        name: "blocked-retry",
+        about: "time from `blocked retry` or `blocked skip` to delivery, among 30,000 blocked aggregates",
+        run: |settings, servers| Box::pin(operator::run_retry(settings, servers)),
+    },
+    Scenario {
+        name: "operator",
+        about: "times of commands, API calls and console pages with 10,000 and 100,000 blocked aggregates",
+        run: |settings, servers| Box::pin(operator::run_calls(settings, servers)),
     },
     Scenario {
         name: "webhook",

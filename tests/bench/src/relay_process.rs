@@ -133,9 +133,18 @@ pub(crate) async fn metric(port: u16, name: &str) -> Outcome<f64> {
 }
 
 pub(crate) async fn get(port: u16, path: &str) -> Outcome<String> {
+    request(port, "GET", path, "").await
+}
+
+pub(crate) async fn post(port: u16, path: &str, json: &str) -> Outcome<String> {
+    request(port, "POST", path, json).await
+}
+
+async fn request(port: u16, method: &str, path: &str, json: &str) -> Outcome<String> {
     let (mut stream, mut response) = (TcpStream::connect(("127.0.0.1", port)).await?, String::new());
     let headers = format!("Host: localhost\r\nAuthorization: Bearer {TOKEN}\r\nConnection: close\r\n");
-    stream.write_all(format!("GET {path} HTTP/1.1\r\n{headers}\r\n").as_bytes()).await?;
+    let content = format!("Content-Type: application/json\r\nContent-Length: {}\r\n", json.len());
+    stream.write_all(format!("{method} {path} HTTP/1.1\r\n{headers}{content}\r\n{json}").as_bytes()).await?;
     stream.read_to_string(&mut response).await?;
     if response.starts_with("HTTP/1.1 200") { Ok(response) } else { Err(format!("{path}: {response}").into()) }
 }
