@@ -253,7 +253,7 @@ pub(crate) enum Command {
 
 #[derive(Debug, Subcommand)]
 pub(crate) enum Migrate {
-    /// Apply pending migrations in one transaction; safe to run again
+    /// Apply pending migrations; safe to run again
     Up(UpArgs),
     /// Show applied and pending migrations; exit 1 if any are pending
     Status,
