@@ -119,7 +119,10 @@ impl Relay {
     /// events, were published, except for:
     /// - retries and scheduled events that are not yet due;
     /// - dead letters, blocked aggregates and unrouted events;
+    /// - events of paused routes;
     /// - events behind a waiting event of the same aggregate.
+    ///
+    /// It does not wait to delete acknowledged rows that another transaction has locked.
     ///
     /// Like [`Relay::run`], this waits through destination outages, database outages, paused topics and failures, such
     /// as timeouts, that cannot yet be attributed to their event. It also continues while new events arrive. Use
