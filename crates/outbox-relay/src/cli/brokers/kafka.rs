@@ -65,7 +65,7 @@ const KEYS: &[Key] = &[
         "topic",
         Kind::Text,
         KeyDefault::Literal("{aggregate_type}"),
-        "Topic template with the placeholders `{event_type}`, `{aggregate_type}`, `{aggregate_id}` and `{header:NAME}`; at most 249 bytes when rendered. Topics must exist. Order is preserved only within a topic.",
+        "[Template](../concepts/routing.md#topic-templates) for the topic, at most 249 bytes when rendered. Topics must exist. Order is preserved only within a topic.",
     ),
     key(
         KAFKA,
@@ -175,7 +175,7 @@ const KEYS: &[Key] = &[
         "confirm_timeout",
         Kind::Duration,
         KeyDefault::Literal("12s"),
-        "Time to wait for acknowledgement by all in-sync replicas: 100ms to 1h, and at least `connect_timeout`. This plus three times `connect_timeout` must be less than `publish_timeout`.",
+        "Time to wait for acknowledgement by all in-sync replicas: 100ms to 1h, and at least `connect_timeout`.",
     ),
     key(
         KAFKA,
@@ -189,7 +189,7 @@ const KEYS: &[Key] = &[
         "max_message_bytes",
         Kind::Size,
         KeyDefault::Literal("1MiB"),
-        "Maximum uncompressed record size, including key and headers: 2KiB to 256MiB. Larger events are rejected. Keep it within the topic's `max.message.bytes`.",
+        "Maximum uncompressed record size, including key and headers: 2KiB to 256MiB. Keep it within the topic's `max.message.bytes`.",
     ),
     key(
         KAFKA,

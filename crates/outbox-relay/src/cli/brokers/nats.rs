@@ -57,7 +57,7 @@ const KEYS: &[Key] = &[
         "topic",
         Kind::Text,
         KeyDefault::Literal("{aggregate_type}.{event_type}"),
-        "Subject template, up to 4000 bytes when rendered. Placeholders: `{event_type}`, `{aggregate_type}`, `{aggregate_id}`, `{header:NAME}`. Dots in values are escaped as `%2E`; add `:tokens` to any placeholder to keep them, as in `{event_type:tokens}`. A stream must capture the subject.",
+        "[Template](../concepts/routing.md#topic-templates) for the subject, up to 4000 bytes when rendered. Add `:tokens` to a placeholder to keep its dots. A stream must capture the subject.",
     ),
     key(
         NATS,
@@ -160,7 +160,7 @@ const KEYS: &[Key] = &[
         "confirm_timeout",
         Kind::Duration,
         KeyDefault::Literal("10s"),
-        "Time to wait for the stream's acknowledgement: 100ms to 1h. Twice this, plus `connect_timeout` and the stream lookup, must be less than `publish_timeout`. A low value causes duplicates when the server is slow.",
+        "Time to wait for the stream's acknowledgement: 100ms to 1h.",
     ),
     key(
         NATS,
@@ -169,13 +169,7 @@ const KEYS: &[Key] = &[
         KeyDefault::Literal("5s"),
         "Total connection timeout across all servers: 100ms to 1h.",
     ),
-    key(
-        NATS,
-        "max_message_bytes",
-        Kind::Size,
-        KeyDefault::Literal("1MiB"),
-        "Maximum body size: 1B to 64MiB. Larger events are rejected. Headers and body together must also fit the server's `max_payload`.",
-    ),
+    key(NATS, "max_message_bytes", Kind::Size, KeyDefault::Literal("1MiB"), "Maximum body size: 1B to 64MiB."),
     key(
         NATS,
         "max_in_flight",

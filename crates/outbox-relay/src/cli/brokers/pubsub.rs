@@ -63,7 +63,7 @@ const KEYS: &[Key] = &[
         "topic",
         Kind::Text,
         KeyDefault::Required { example: "orders" },
-        "Name of the topic within the project. It may contain the placeholders `{event_type}`, `{aggregate_type}`, `{aggregate_id}` and `{header:NAME}`.",
+        "Name of the topic within the project. It may be a [template](../concepts/routing.md#topic-templates).",
     ),
     key(
         PUBSUB,

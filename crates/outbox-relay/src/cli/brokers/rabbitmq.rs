@@ -69,7 +69,7 @@ const KEYS: &[Key] = &[
         "topic",
         Kind::Text,
         KeyDefault::Literal("{aggregate_type}.{event_type}"),
-        "Routing key template, up to 255 bytes when rendered. Placeholders: `{event_type}`, `{aggregate_type}`, `{aggregate_id}`, `{header:NAME}`. Dots in values are escaped as `%2E`; add `:tokens` to any placeholder to keep them, as in `{event_type:tokens}`.",
+        "[Template](../concepts/routing.md#topic-templates) for the routing key, up to 255 bytes when rendered. Add `:tokens` to a placeholder to keep its dots.",
     ),
     key(
         RABBITMQ,
@@ -114,7 +114,7 @@ const KEYS: &[Key] = &[
         "confirm_timeout",
         Kind::Duration,
         KeyDefault::Literal("12s"),
-        "Time to wait for a publisher confirm: 100ms to 1h. This plus three times `connect_timeout` must be less than `publish_timeout`. A low value causes duplicates when the broker is slow.",
+        "Time to wait for a publisher confirm: 100ms to 1h.",
     ),
     key(
         RABBITMQ,
@@ -130,11 +130,5 @@ const KEYS: &[Key] = &[
         KeyDefault::Literal("10s"),
         "AMQP heartbeat interval in whole seconds: 1s to 1h. The connection is closed after two missed heartbeats.",
     ),
-    key(
-        RABBITMQ,
-        "max_message_bytes",
-        Kind::Size,
-        KeyDefault::Literal("16MiB"),
-        "Maximum body size: 1B to 512MiB. Larger events are rejected. Do not exceed the broker's `max_message_size`.",
-    ),
+    key(RABBITMQ, "max_message_bytes", Kind::Size, KeyDefault::Literal("16MiB"), "Maximum body size: 1B to 512MiB."),
 ];

@@ -50,7 +50,7 @@ const KEYS: &[Key] = &[
         "stream",
         Kind::Text,
         KeyDefault::Literal("{aggregate_type}"),
-        "Template for the stream's key, up to 1,024 bytes when rendered. Placeholders: `{event_type}`, `{aggregate_type}`, `{aggregate_id}`, `{header:NAME}`. A missing stream is created. Order holds only within a stream.",
+        "[Template](../concepts/routing.md#topic-templates) for the stream's key, up to 1,024 bytes when rendered. A missing stream is created. Order holds only within a stream.",
     ),
     key(
         REDIS,
@@ -94,13 +94,7 @@ const KEYS: &[Key] = &[
         KeyDefault::Literal("10s"),
         "Timeout for connecting, and separately for a batch's acknowledgement: 100ms to 1h, and less than half of `publish_timeout`.",
     ),
-    key(
-        REDIS,
-        "max_message_bytes",
-        Kind::Size,
-        KeyDefault::Literal("16MiB"),
-        "Maximum body size: 1B to 256MiB. Larger events are rejected.",
-    ),
+    key(REDIS, "max_message_bytes", Kind::Size, KeyDefault::Literal("16MiB"), "Maximum body size: 1B to 256MiB."),
     tls::ca_file(REDIS),
     tls::cert_file(REDIS),
     tls::key_file(REDIS),

@@ -8,7 +8,7 @@ pub(super) const fn request_timeout(place: Place) -> Key {
         "request_timeout",
         Kind::Duration,
         KeyDefault::Literal("10s"),
-        "Total timeout for a request: 100ms to 1h, and less than half of `publish_timeout`. A low value causes duplicates when the service is slow.",
+        "Total timeout for a request: 100ms to 1h, and less than half of `publish_timeout`.",
     )
 }
 

@@ -33,7 +33,7 @@ const KEYS: &[Key] = &[
         "topic_arn",
         Kind::Text,
         KeyDefault::Required { example: "arn:aws:sns:eu-west-1:123456789012:orders.fifo" },
-        "ARN of an existing topic. Its name may contain the placeholders `{event_type}`, `{aggregate_type}`, `{aggregate_id}` and `{header:NAME}`. A `.fifo` suffix selects per-aggregate ordering and five-minute deduplication.",
+        "ARN of an existing topic. Its name may be a [template](../concepts/routing.md#topic-templates). A `.fifo` suffix selects per-aggregate ordering and five-minute deduplication.",
     ),
     key(
         SNS,
@@ -61,7 +61,7 @@ const KEYS: &[Key] = &[
         "max_message_bytes",
         Kind::Size,
         KeyDefault::Literal("256KiB"),
-        "Maximum message size, including attributes: 1KiB to 1MiB. Larger events are rejected. Keep it within the topic's `MaximumMessageSize`.",
+        "Maximum message size, including attributes: 1KiB to 1MiB. Keep it within the topic's `MaximumMessageSize`.",
     ),
     key(
         SNS,

@@ -62,7 +62,7 @@ const KEYS: &[Key] = &[
         "max_message_bytes",
         Kind::Size,
         KeyDefault::Literal("1MiB"),
-        "Maximum message size, including attributes: 1KiB to 1MiB. Larger events are rejected. Keep it within the queue's `MaximumMessageSize`.",
+        "Maximum message size, including attributes: 1KiB to 1MiB. Keep it within the queue's `MaximumMessageSize`.",
     ),
     key(
         SQS,

@@ -52,7 +52,7 @@ const KEYS: &[Key] = &[
         "url",
         Kind::Secret,
         KeyDefault::Required { example: "https://example.com/hooks" },
-        "Endpoint URL. The path may contain `{event_type}`, `{aggregate_type}`, `{aggregate_id}` and `{header:NAME}`. Always redacted, because the path may contain a secret.",
+        "Endpoint URL. The path may be a [template](../concepts/routing.md#topic-templates). Always redacted, because the path may contain a secret.",
     ),
     key(
         WEBHOOK,
@@ -129,7 +129,7 @@ const KEYS: &[Key] = &[
         "request_timeout",
         Kind::Duration,
         KeyDefault::Literal("15s"),
-        "Request timeout: 100ms to 1h. Raising it or `connect_timeout` raises the route's `publish_timeout` and `shutdown_grace` by as much, unless they are set. A low value causes duplicates when the endpoint is slow.",
+        "Request timeout: 100ms to 1h. Raising it or `connect_timeout` [raises the route's timeouts](../brokers/webhook.md#slow-endpoints) too.",
     ),
     key(
         WEBHOOK,
@@ -159,13 +159,7 @@ const KEYS: &[Key] = &[
         KeyDefault::Literal("true"),
         "A 2xx response acknowledges a batch only if its header `events-handled` is the number of events in the request. Otherwise they wait. With `false`, an endpoint that ignores arrays loses events.",
     ),
-    key(
-        WEBHOOK,
-        "max_message_bytes",
-        Kind::Size,
-        KeyDefault::Literal("1MiB"),
-        "Maximum body size: 1B to 512MiB. Larger events are rejected.",
-    ),
+    key(WEBHOOK, "max_message_bytes", Kind::Size, KeyDefault::Literal("1MiB"), "Maximum body size: 1B to 512MiB."),
     key(
         WEBHOOK,
         "private_addresses",

@@ -199,7 +199,7 @@ pub(crate) const KEYS: &[Key] = &[
         "max_attempts",
         Kind::Number,
         Field::Attempts(|route| &mut route.max_attempts),
-        "Failed attempts before `on_dead` applies, 1 to 4,294,967,295. Outages do not use attempts. Higher values tolerate longer transient faults, but a poison event is reported later.",
+        "Failed attempts before `on_dead` applies, 1 to 4,294,967,295. Outages do not use attempts.",
     ),
     field_key(
         RELAY_OR_ROUTE,
@@ -241,7 +241,7 @@ pub(crate) const KEYS: &[Key] = &[
         "window",
         Kind::Number,
         Field::Count(|route| &mut route.window),
-        "Maximum events in flight (sent but not yet deleted), 1 to 100,000. This bounds duplicates after a crash. The relay shrinks the window under backpressure. Low values limit throughput when latency is high. The default on a Kafka route is 6,000.",
+        "Maximum events in flight (sent but not yet deleted), 1 to 100,000. This bounds duplicates after a crash. The default on a Kafka route is 6,000.",
     ),
     field_key(
         RELAY_OR_ROUTE,
@@ -292,7 +292,7 @@ pub(crate) const KEYS: &[Key] = &[
             "poll_interval",
             Kind::Duration,
             Field::Duration(|route| &mut route.poll_interval),
-            "Interval between idle reads, 10ms to 365d. It determines latency with `poll` and is a fallback with `doorbell`. Scheduled events are picked up within this interval of their due time. Low values increase idle database load.",
+            "Interval between idle reads, 10ms to 365d. It determines latency with `poll` and is a fallback with `doorbell`. Scheduled events are picked up within this interval of their due time.",
         )
     },
     field_key(
