@@ -25,6 +25,7 @@ mod load_shedding;
 mod machine;
 mod maintenance;
 mod memory;
+mod operator;
 mod ordered_vs_none;
 mod outboxes;
 mod page;
@@ -128,6 +129,16 @@ const SCENARIOS: &[Scenario] = &[
         run: |settings, servers| Box::pin(verify::run(settings, servers)),
     },
     Scenario {
+        name: "blocked-retry",
+        about: "time from `blocked retry` or `blocked skip` to delivery, among 30,000 blocked aggregates",
+        run: |settings, servers| Box::pin(operator::run_retry(settings, servers)),
+    },
+    Scenario {
+        name: "operator",
+        about: "times of commands, API calls and console pages with 10,000 and 100,000 blocked aggregates",
+        run: |settings, servers| Box::pin(operator::run_calls(settings, servers)),
+    },
+    Scenario {
         name: "webhook",
         about: "webhook throughput",
         run: |settings, servers| Box::pin(brokers::webhook::run(settings, servers)),
@@ -139,7 +150,7 @@ const SCENARIOS: &[Scenario] = &[
     },
     Scenario {
         name: "redis",
-        about: "Redis Streams throughput, with 10,000 aggregates and with one",
+        about: "Redis Streams throughput, and the cost of waiting for the disk",
         run: |settings, servers| Box::pin(brokers::redis::run(settings, servers)),
     },
     Scenario {

@@ -193,6 +193,7 @@ impl World {
             lease: RouteConfig::MIN_LEASE,
             full_sweep_interval: Duration::from_secs(5),
             reads_after_failure: seed.is_multiple_of(5),
+            has_long_calls: seed.is_multiple_of(7),
             ..RouteConfig::new("orders")
         };
         let mut capabilities = Capabilities::CAUTIOUS;
@@ -264,7 +265,7 @@ impl World {
             Command::ResetCrashes { .. } => Call::ForgetDeaths,
             Command::Read { .. } => Call::Read,
             Command::Sweep { .. } => Call::Sweep,
-            Command::ReadRetryStates { .. } => Call::RetryStates,
+            Command::ReadRetryStates { .. } | Command::ReadOperatorMark => Call::RetryStates,
             Command::Settle { .. } => Call::Settle,
             Command::WriteBack { .. } => Call::WriteBack,
             Command::Publish { .. } | Command::CheckHealth | Command::LockCrashIsolation => return,

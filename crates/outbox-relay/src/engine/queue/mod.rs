@@ -200,8 +200,8 @@ impl Queue {
     }
 
     /// Changes the memory limits, and spills the stuck keys that no longer fit.
-    pub(super) fn resize(&mut self, budget: Load, batch_bytes: usize, now: Instant) {
-        self.memory.limits.resize(budget, batch_bytes);
+    pub(super) fn resize(&mut self, budget: Load, batch_bytes: usize, long_call: Load, now: Instant) {
+        self.memory.limits.resize(budget, batch_bytes, long_call);
         self.evictor.enforce_budget(&mut self.keys, &mut self.memory, now);
     }
 
@@ -526,6 +526,11 @@ impl Queue {
 
         let evicted = self.evictor.waiters();
         refresh::page(&self.keys, evicted, offset, max)
+    }
+
+    /// Like [`Queue::begin_refresh`], for the first delayed and blocked events with row IDs above `after_id`, in order.
+    pub(super) fn begin_refresh_after(&self, after_id: i64, max: usize) -> Vec<Waiting> {
+        refresh::page_after(&self.keys, self.evictor.waiters(), after_id, max)
     }
 
     /// Applies the stored state of an event from [`Queue::begin_refresh`].
