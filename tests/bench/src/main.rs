@@ -25,6 +25,7 @@ mod load_shedding;
 mod machine;
 mod maintenance;
 mod memory;
+mod operator;
 mod ordered_vs_none;
 mod outboxes;
 mod page;
@@ -88,6 +89,11 @@ const SCENARIOS: &[Scenario] = &[
         run: |settings, _| Box::pin(everyday::queues::run(settings)),
     },
     Scenario {
+        name: "behind-blocked",
+        about: "pages per healthy event and peak memory, with 30,000 and 300,000 events behind a blocked one",
+        run: |settings, _| Box::pin(everyday::behind_blocked::run(settings)),
+    },
+    Scenario {
         name: "capture",
         about: "change data capture and direct inserts against Debezium; needs a JDK and Maven",
         run: |settings, _| Box::pin(capture::run(settings)),
@@ -128,6 +134,16 @@ const SCENARIOS: &[Scenario] = &[
         run: |settings, servers| Box::pin(verify::run(settings, servers)),
     },
     Scenario {
+        name: "blocked-retry",
+        about: "time from `blocked retry` or `blocked skip` to delivery, among 30,000 blocked aggregates",
+        run: |settings, servers| Box::pin(operator::run_retry(settings, servers)),
+    },
+    Scenario {
+        name: "operator",
+        about: "times of commands, API calls and console pages with 10,000 and 100,000 blocked aggregates",
+        run: |settings, servers| Box::pin(operator::run_calls(settings, servers)),
+    },
+    Scenario {
         name: "webhook",
         about: "webhook throughput",
         run: |settings, servers| Box::pin(brokers::webhook::run(settings, servers)),
@@ -139,7 +155,7 @@ const SCENARIOS: &[Scenario] = &[
     },
     Scenario {
         name: "redis",
-        about: "Redis Streams throughput, with 10,000 aggregates and with one",
+        about: "Redis Streams throughput, and the cost of waiting for the disk",
         run: |settings, servers| Box::pin(brokers::redis::run(settings, servers)),
     },
     Scenario {

@@ -193,6 +193,7 @@ impl World {
             lease: RouteConfig::MIN_LEASE,
             full_sweep_interval: Duration::from_secs(5),
             reads_after_failure: seed.is_multiple_of(5),
+            has_long_calls: seed.is_multiple_of(7),
             ..RouteConfig::new("orders")
         };
         let mut capabilities = Capabilities::CAUTIOUS;
@@ -264,7 +265,7 @@ impl World {
             Command::ResetCrashes { .. } => Call::ForgetDeaths,
             Command::Read { .. } => Call::Read,
             Command::Sweep { .. } => Call::Sweep,
-            Command::ReadRetryStates { .. } => Call::RetryStates,
+            Command::ReadRetryStates { .. } | Command::ReadOperatorMark => Call::RetryStates,
             Command::Settle { .. } => Call::Settle,
             Command::WriteBack { .. } => Call::WriteBack,
             Command::Publish { .. } | Command::CheckHealth | Command::LockCrashIsolation => return,
@@ -285,6 +286,24 @@ fn unconfirmed(response: &Response) -> usize {
         }
         Response::Published { batch, result: Published::Panicked(_), .. } => batch.len(),
         _ => 0,
+    }
+}
+
+/// Checks that only drained buckets are released, and that a shutdown keeps none of them from the other relays.
+fn check_releases(pipeline: &Pipeline<'_>, issued: &[Command]) {
+    let is_drained = |bucket| pipeline.cx.window.events_in_bucket(bucket) == 0;
+
+    for command in issued {
+        if let Command::ReleaseBuckets { released } = command {
+            assert!(released.buckets().iter().all(is_drained), "released a bucket with an event in flight");
+        }
+    }
+
+    let is_shutting_down = pipeline.stopping.is_some_and(|stopping| stopping.reason() == Stop::Shutdown);
+    let delays_peers = is_shutting_down && pipeline.dispatch.calls_in_flight() > 0 && pipeline.lease.relays() > 1;
+    if delays_peers && pipeline.is_store_ready() && !pipeline.lease.has_rebalance_call_in_flight() {
+        assert!(!pipeline.lease.ownership().buckets().iter().any(is_drained), "a shutdown keeps a drained bucket");
+        assert!(pipeline.route_report().has_yielded, "a shutdown keeps its share");
     }
 }
 
@@ -343,7 +362,8 @@ async fn relay(world: Rc<World>, link: Arc<Link>) {
                 }
                 pipeline.handle(response, now);
             }
-            if world.fault(300) {
+            // A shutdown matters most while calls are in flight.
+            if world.fault(if pipeline.dispatch.calls_in_flight() > 0 { 100 } else { 300 }) {
                 pipeline.shut_down(now);
             }
             if now >= next_poll {
@@ -351,7 +371,11 @@ async fn relay(world: Rc<World>, link: Arc<Link>) {
                 pipeline.wake(now);
             }
             let (issued, locked) = (commands.len(), pipeline.cx.window.stuck_events());
-            if let Some(stop) = pipeline.poll(now, &mut commands) {
+            let stop = pipeline.poll(now, &mut commands);
+            // A release gives up deleting acknowledged events whose rows are locked, so each may be published again.
+            world.allow_duplicates(locked - pipeline.cx.window.stuck_events());
+            check_releases(&pipeline, &commands[issued..]);
+            if let Some(stop) = stop {
                 world.allow_duplicates(if stop == Stop::LeaseLost {
                     config.window
                 } else {
@@ -359,8 +383,6 @@ async fn relay(world: Rc<World>, link: Arc<Link>) {
                 });
                 return Poll::Ready(stop);
             }
-            // A rebalance gives up deleting acknowledged events whose rows are locked, so each may be published again.
-            world.allow_duplicates(locked - pipeline.cx.window.stuck_events());
             if world.is_replay {
                 commands[issued..].iter().for_each(|command| println!("{command:?}"));
             }
