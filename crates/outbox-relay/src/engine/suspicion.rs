@@ -53,6 +53,11 @@ impl Suspicion {
         self.singled_out.get_or_insert(SingledOut::Failed);
     }
 
+    /// Whether the event's latest publish lost its acknowledgement.
+    pub(super) fn has_lost_ack(&self) -> bool {
+        self.lost_acks > 0
+    }
+
     /// Whether the event lost two acknowledgements in a row, so that it may be what breaks the connection.
     pub(super) fn is_connection_suspect(&self) -> bool {
         self.lost_acks >= 2

@@ -70,6 +70,7 @@ fn on_outcomes(
     }
 
     // Acknowledgements come after the failures above, because they must not undo a pause that those have caused.
+    acks.reverse();
     on_acks(cx, sender, acks, &failures);
 
     // Some failures, such as timeouts, are judged only now. An acknowledgement may have shown that their topic works.
@@ -81,7 +82,7 @@ fn on_acks(cx: &mut Context<'_>, sender: &mut Sender<'_>, acks: Vec<(InFlight, R
     let Some((first, _)) = acks.first() else { return };
     record_that_relay_delivers(sender, &first.event);
 
-    let window_ceiling = window_ceiling(cx, &first.event);
+    let window_ceiling = window_ceiling(cx, &acks);
 
     for (in_flight, receipt) in acks {
         LiveCounters::increment(&cx.reporter.counters.duplicates_reported, usize::from(receipt.duplicate));
@@ -95,11 +96,16 @@ fn on_acks(cx: &mut Context<'_>, sender: &mut Sender<'_>, acks: Vec<(InFlight, R
     }
 }
 
-/// How far an acknowledgement may raise a lowered window. Larger calls could time out if this one was slow, and could
-/// hide an event that crashes the relay among too many others.
-fn window_ceiling(cx: &Context<'_>, acked: &Event) -> usize {
-    let was_slow = acked.call.started_at.is_some_and(|started| cx.now > started + LONG_CALL);
-    if was_slow || cx.recovery.is_crash_looping() { cx.config.cautious_window() } else { cx.config.window }
+/// How far a call's acknowledgements may raise a lowered window.
+///
+/// Larger calls could time out if this one was slow. While events are being resent, another lost acknowledgement would
+/// make suspects of them all. Larger calls could also hide an event that crashes the relay among too many others.
+fn window_ceiling(cx: &Context<'_>, acks: &[(InFlight, Receipt)]) -> usize {
+    let was_slow = |event: &Event| event.call.started_at.is_some_and(|started| cx.now > started + LONG_CALL);
+    let needs_caution = cx.recovery.is_crash_looping()
+        || acks.iter().any(|(InFlight { event, .. }, _)| was_slow(event) || event.suspicion.has_lost_ack());
+
+    if needs_caution { cx.config.cautious_window() } else { cx.config.window }
 }
 
 /// Ends the destination's streak of failures, which could otherwise make this relay leave its events to another.

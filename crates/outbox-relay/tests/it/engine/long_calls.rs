@@ -81,6 +81,26 @@ async fn lost_acknowledgement_lowers_the_window_and_keeps_the_order() {
 }
 
 #[tokio::test(start_paused = true)]
+async fn window_stays_low_while_events_with_lost_acknowledgements_are_resent() {
+    const EVENTS: usize = 20_000;
+    let script = |_: &_, nth| if nth == 1 { Scripted::fail(ErrorKind::Unconfirmed) } else { Scripted::Confirm };
+    let (store, publisher) = (MemoryStore::new(), Arc::new(periodic().with_latency(SECOND).with_script(script)));
+    insert(&store, 0..EVENTS);
+    let running = run(config(), &store, &publisher);
+
+    for delivered in [4_000, 8_000, 12_000] {
+        publisher.wait_for(delivered).await;
+        tokio::time::sleep(SECOND / 2).await;
+        let resent = publisher.view(|view| view.in_flight());
+        assert!((1..=2_000).contains(&resent), "{resent} events were resent at once");
+    }
+
+    settled(&store).await;
+    assert_once_in_order(&store, &publisher, EVENTS);
+    running.stop().await;
+}
+
+#[tokio::test(start_paused = true)]
 async fn repeated_crashes_lower_the_window_to_what_a_search_covers() {
     let store = MemoryStore::new();
     insert(&store, 0..8_000);
