@@ -24,8 +24,8 @@ const MAX_SETTLE: usize = 5_000;
 /// The acknowledged events whose deletion has not committed.
 #[derive(Debug)]
 pub(super) struct SettleQueue {
-    /// Events to delete. Statements take them from the end.
-    waiting: Vec<Acked>,
+    /// Events to delete. The oldest go first, because a broker drops only recent duplicates after a crash.
+    waiting: VecDeque<Acked>,
 
     /// The events of rejected DELETEs, among which the offending one has yet to be found.
     to_bisect: VecDeque<Acked>,
@@ -45,7 +45,7 @@ pub(super) struct SettleQueue {
 impl SettleQueue {
     pub(super) fn new() -> Self {
         Self {
-            waiting: Vec::new(),
+            waiting: VecDeque::new(),
             to_bisect: VecDeque::new(),
             stuck: StuckRows::new(),
             delete_limit: Bisect::new(MAX_SETTLE),
@@ -55,7 +55,7 @@ impl SettleQueue {
     }
 
     pub(super) fn push(&mut self, event: Acked) {
-        self.waiting.push(event);
+        self.waiting.push_back(event);
     }
 
     /// Whether every event has been deleted, apart from any whose rows are stuck.
@@ -113,8 +113,8 @@ impl SettleQueue {
         if self.waiting.is_empty() {
             return None;
         }
-        let first = self.waiting.len().saturating_sub(MAX_SETTLE);
-        Some((Source::Waiting, self.waiting.split_off(first)))
+        let count = self.waiting.len().min(MAX_SETTLE);
+        Some((Source::Waiting, self.waiting.drain(..count).collect()))
     }
 
     /// Records that the running statement committed. The caller passes the events that it left in place to
@@ -141,14 +141,16 @@ impl SettleQueue {
     }
 
     /// Takes back the events of a statement that failed for a reason unrelated to its rows.
-    pub(super) fn on_outage(&mut self, mut events: Vec<Acked>) {
+    pub(super) fn on_outage(&mut self, events: Vec<Acked>) {
         // Stuck rows stay stuck. All other events start afresh, even those that were being bisected. If that problem
         // remains, the next statement finds it again.
         let source = self.in_flight.take();
         if source == Some(Source::Stuck) {
             self.stuck.put_back(events);
         } else {
-            self.waiting.append(&mut events);
+            for event in events.into_iter().rev() {
+                self.waiting.push_front(event);
+            }
         }
     }
 

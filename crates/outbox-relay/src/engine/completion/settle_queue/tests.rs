@@ -39,6 +39,18 @@ fn event_whose_delete_fails_is_identified_while_other_events_keep_settling() {
     assert!(queue.is_drained_except_stuck());
 }
 
+#[test]
+fn oldest_events_are_deleted_first_even_after_an_outage() {
+    let (mut queue, now) = (SettleQueue::new(), Instant::now());
+    (0..12_000).for_each(|id| queue.push(unsettled(id)));
+    let failed = queue.begin(now).unwrap();
+    queue.on_outage(failed);
+
+    for expected in [0..5_000, 5_000..10_000, 10_000..12_000] {
+        assert_eq!(settle_past(&mut queue, now, |_| false), Some(expected.collect()));
+    }
+}
+
 /// Executes one settle statement that skips locked rows. Returns the IDs that it attempted.
 fn settle_past(queue: &mut SettleQueue, now: Instant, is_locked: impl Fn(i64) -> bool) -> Option<Vec<i64>> {
     let events = queue.begin(now)?;
