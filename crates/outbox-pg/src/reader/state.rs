@@ -26,6 +26,8 @@ pub(super) struct ReadState {
     pub(super) refill_range: ScanRange,
     /// How many IDs one read of `sweep` may scan.
     pub(super) sweep_range: ScanRange,
+    /// The last row ID that the current sweep covers.
+    pub(super) sweep_end: i64,
 }
 
 impl ReadState {
@@ -38,6 +40,7 @@ impl ReadState {
             read_limit: ReadLimit::default(),
             refill_range: ScanRange::default(),
             sweep_range: ScanRange::default(),
+            sweep_end: i64::MAX,
         }
     }
 

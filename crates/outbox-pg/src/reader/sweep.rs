@@ -22,9 +22,14 @@ const PAGE_ROWS: usize = 10_000;
 
 /// Sweeps one page of the IDs above `after`.
 pub(super) async fn next_page(source: &Source, state: &mut ReadState, after: i64) -> Result<SweepPage, StoreError> {
+    // A sweep ends where the reader was at its start. It might never catch up with the reader, and then never restart.
+    if after == 0 {
+        state.sweep_end = state.cursor.sweep_limit();
+    }
+
     // Deleted rows that are not yet vacuumed take time to scan, but do not count towards `PAGE_ROWS`. The range of IDs
     // is therefore limited too.
-    let scan_end = state.cursor.sweep_limit();
+    let scan_end = state.sweep_end.min(state.cursor.sweep_limit());
     let read_end = scan_end.min(after.saturating_add(state.sweep_range.width()));
 
     let started = Instant::now();

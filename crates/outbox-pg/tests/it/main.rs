@@ -36,6 +36,7 @@ mod skipping;
 mod slow;
 mod status;
 mod store_contract;
+mod sweep;
 mod unusual_rows;
 #[cfg(feature = "wal")]
 mod wal;
