@@ -87,6 +87,9 @@ async fn damaged_trigger_is_reported_and_repaired() {
         recreate("CONSTRAINT TRIGGER", "DEFERRABLE INITIALLY IMMEDIATE"),
         recreate("CONSTRAINT TRIGGER", "DEFERRABLE INITIALLY DEFERRED"),
         "ALTER FUNCTION outbox.order_at_commit() SECURITY INVOKER".to_owned(),
+        "CREATE OR REPLACE FUNCTION outbox.order_at_commit() RETURNS trigger LANGUAGE plpgsql SECURITY DEFINER
+         AS 'BEGIN RETURN NULL; END'"
+            .to_owned(),
         "REVOKE UPDATE ON outbox.events FROM outbox_migrator".to_owned(),
         format!("CREATE ROLE {former}; ALTER FUNCTION outbox.order_at_commit() OWNER TO {former}"),
         format!(

@@ -9,8 +9,9 @@ SELECT found.damage, coalesce(found.is_blocked_by_policies, false) AS is_blocked
         SELECT min(CASE WHEN t.oid IS NULL THEN format('the trigger %s is missing or disabled', expected.trigger)
                         WHEN t.tgtype <> expected.type OR t.tginitdeferred <> (c.oid = e.oid)
                           OR (t.tgqual IS NOT NULL) <> (c.oid = e.oid) OR f.proname <> expected.function OR NOT f.prosecdef
-                          OR NOT EXISTS (SELECT FROM pg_constraint WHERE conname = 'event_counter_counts' AND connamespace = n.oid)
-                             AND c.oid = e.oid
+                          OR c.oid = e.oid
+                             AND (strpos(f.prosrc, 'outbox.unchecked_') = 0
+                                  OR NOT EXISTS (SELECT FROM pg_constraint WHERE conname = 'event_counter_counts' AND connamespace = n.oid))
                         THEN format('the trigger %s or its function was altered', expected.trigger)
                         WHEN (has_schema_privilege(f.proowner, n.oid, 'USAGE')
                               AND CASE c.relname
