@@ -49,7 +49,7 @@ pub(crate) struct Batch<'a> {
     round: Round<'a>,
     /// The events that are left for later rounds, in order.
     unsent: VecDeque<usize>,
-    /// The aggregates with an event that has failed or was deferred, so that their later events are deferred too.
+    /// The aggregates whose later events are deferred, because one has failed or was deferred, or time is short.
     stopped: HashSet<Aggregate<'a>>,
 }
 
@@ -110,6 +110,13 @@ impl<'a> Batch<'a> {
                     }
                     errors.push(error);
                 }
+            }
+
+            // A timeout would leave even the stored events unconfirmed, so a slow batch ends these aggregates here.
+            if started.elapsed() > config.timeout / 4 {
+                let events = self.events;
+                let sent = groups.iter().flat_map(|group| &group.indexes);
+                self.stopped.extend(sent.map(|&index| aggregate_of(&events[index])));
             }
 
             if !errors.iter().any(concerns_destination) {

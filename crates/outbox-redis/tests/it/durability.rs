@@ -33,6 +33,10 @@ async fn assert_resend_is_unconfirmed(config: &RedisConfig, sent: &[Envelope]) {
     .await;
 }
 
+async fn is_holding_a_client(url: &str) -> bool {
+    command::<String>(url, &["INFO", "clients"]).await.contains("blocked_clients:1")
+}
+
 async fn has_entries(url: &str, stream: &str, count: usize) -> bool {
     command::<usize>(url, &["XLEN", stream]).await == count
 }
@@ -69,6 +73,27 @@ async fn large_batch_shares_one_wait_and_stops_only_the_aggregate_that_fails() {
     assert_eq!(stored_ids(&url, "placed").await, ids(&healthy));
     let statistics: String = command(&url, &["INFO", "commandstats"]).await;
     assert!(statistics.contains("cmdstat_waitaof:calls=1,"), "{statistics}");
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn slow_batch_confirms_what_it_has_stored_and_defers_the_rest() {
+    let server = private_server_with(&[]);
+    let (url, sent) = (server.url(), events(3500));
+    let publisher = connect(new_config(&url, "{event_type}").with_timeout(Duration::from_secs(16)));
+    publisher.check().await.unwrap();
+
+    // The server holds the first round for over a quarter of the timeout, until the test lets it continue.
+    run(&url, "CLIENT PAUSE 600000 WRITE").await;
+    let resume = async {
+        until(|| is_holding_a_client(&url)).await;
+        tokio::time::sleep(Duration::from_millis(4100)).await;
+        run(&url, "CLIENT UNPAUSE").await;
+    };
+    let (outcomes, ()) = tokio::join!(publish(&publisher, &sent), resume);
+
+    assert!(outcomes[..1000].iter().all(Result::is_ok));
+    assert!(outcomes[1000..].iter().all(|outcome| outcome.as_ref().unwrap_err().is_deferred()));
+    assert_eq!(stored_ids(&url, "placed").await, ids(&sent[..1000]));
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
