@@ -200,8 +200,8 @@ impl Transmitter {
                 Ok(reply) => return self.interpret_reply(reply, message, session),
                 Err(NoReply::Disconnected) => return self.fail(Fault::Lost, &message, session),
                 Err(NoReply::TimedOut) => return SendResult::TimedOut(message),
-                // The server denies a copy too. If the message is only slow, the stream drops the copy as a duplicate,
-                // and the first acknowledgement still counts.
+                // The server denies a copy too. If the message is only slow, the stream drops the copy as a duplicate.
+                // The first reply to either counts.
                 Err(NoReply::DenialMayBeDropped) => match encode() {
                     Ok(copy) => message = copy,
                     Err(error) => return SendResult::Completed(Err(error)),
