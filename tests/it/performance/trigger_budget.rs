@@ -84,6 +84,7 @@ async fn commit_stays_within_its_budget() {
                 let sum = format!("SELECT coalesce(sum({count}), 0)::bigint FROM pg_stat_statements");
                 let used = number(&mut other, &sum).await;
                 assert!(used <= allowed, "{name}: {count} is {used}, of {allowed}");
+                assert!(used > 0 || allowed == 0, "{name}: {count} was not measured");
             }
         }
     }
