@@ -105,9 +105,7 @@ impl Path {
         };
 
         let config = match self {
-            Self::Relay | Self::Scheduled => to_endpoint("route.0"),
-            // A sweep would fall into only some measurements. The engine's tests bound its size.
-            Self::Blocked => to_endpoint("route.0").with("route.0.full_sweep_interval", "1h"),
+            Self::Relay | Self::Blocked | Self::Scheduled => to_endpoint("route.0"),
             Self::History => to_endpoint("route.0").with("history.keep", "7d"),
             Self::Consumer => {
                 let [_, url] = subscription.unwrap().urls();

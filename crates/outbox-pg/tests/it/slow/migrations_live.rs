@@ -181,7 +181,8 @@ async fn round(database: &Database, conn: &mut PgConnection, version: i64, later
 async fn migrations_from_earlier_versions_do_not_block_writers_for_long() {
     let database = Database::migrated("migrations_live");
     let mut conn = database.connect().await;
-    run(&mut conn, BACKLOG).await.unwrap();
+    // A session's counters include its earlier transactions until it flushes them, so another session writes.
+    run(&mut database.connect().await, BACKLOG).await.unwrap();
     run(&mut conn, RECORD_STEPS).await.unwrap();
     let file = number(&mut conn, "SELECT pg_relation_filenode('outbox.events')::bigint").await;
     let versions = migrate::status(&mut conn, &SchemaName::default()).await.unwrap().applied;
