@@ -49,7 +49,7 @@ mod tests {
     fn events_round_trip() {
         let topic = topic::parse("t").unwrap();
         round_trip::check_round_trips(|format, event| {
-            let sent = encode(event, &topic, &KafkaConfig::default().with_format(format.clone())).ok()?;
+            let sent = encode(event, &topic, &KafkaConfig::default().with_format(format.clone())).ok()?.unpack();
             Some(receive(format, &record(sent.headers, sent.value)))
         });
     }

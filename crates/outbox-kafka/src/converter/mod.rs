@@ -1,5 +1,6 @@
 //! Serializes keys and values as Kafka Connect's converters do for Debezium's outbox event router.
 
+use std::borrow::Cow;
 use std::fmt::Write as _;
 
 use base64::Engine as _;
@@ -30,7 +31,7 @@ pub enum Converter {
 }
 
 impl Converter {
-    pub(crate) fn key(self, aggregate_id: &str) -> Bytes {
+    pub(crate) fn key(self, aggregate_id: &str) -> Cow<'_, str> {
         self.convert(KEY_SCHEMA, aggregate_id)
     }
 
@@ -40,19 +41,19 @@ impl Converter {
             return None;
         }
 
-        let value = match (payload, std::str::from_utf8(payload.data())) {
-            (Payload::Json(_) | Payload::TypedJson { .. }, Ok(json)) => self.convert(JSON_SCHEMA, json),
+        let (schema, text) = match (payload, std::str::from_utf8(payload.data())) {
+            (Payload::Json(_) | Payload::TypedJson { .. }, Ok(json)) => (JSON_SCHEMA, Cow::Borrowed(json)),
             (Payload::Bytes { content_type: Some(media), .. }, Ok(text)) if media.starts_with("text/") => {
-                self.convert(TEXT_SCHEMA, text)
+                (TEXT_SCHEMA, Cow::Borrowed(text))
             }
-            _ => self.convert(BYTES_SCHEMA, &STANDARD.encode(payload.data())),
+            _ => (BYTES_SCHEMA, Cow::Owned(STANDARD.encode(payload.data()))),
         };
-        Some(value)
+        Some(self.convert(schema, &text).into_owned().into())
     }
 
-    fn convert(self, schema: &str, text: &str) -> Bytes {
+    fn convert<'a>(self, schema: &str, text: &'a str) -> Cow<'a, str> {
         match self {
-            Self::String => Bytes::copy_from_slice(text.as_bytes()),
+            Self::String => text.into(),
             Self::Json => quote(text).into(),
             Self::JsonWithSchema => format!(r#"{{"schema":{schema},"payload":{}}}"#, quote(text)).into(),
         }

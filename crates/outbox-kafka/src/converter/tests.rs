@@ -24,7 +24,7 @@ fn event(aggregate_id: String, payload: Payload) -> Envelope {
 }
 
 fn encode(event: &Envelope, config: &KafkaConfig) -> Result<Record, PublishError> {
-    crate::encode::encode(event, &config.parse_publish_settings().unwrap(), config)
+    crate::encode::encode(event, &config.parse_publish_settings().unwrap(), config).map(|record| record.unpack())
 }
 
 #[test]

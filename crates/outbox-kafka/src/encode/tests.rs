@@ -1,5 +1,7 @@
 use std::time::{Duration, SystemTime};
 
+use bytes::Bytes;
+use krafka::Record;
 use outbox_core::wire::FORMATS;
 use outbox_core::wire::Format;
 use outbox_core::{ErrorKind, EventId, Headers, NewEvent, Payload};
@@ -22,6 +24,10 @@ fn event() -> Envelope {
 
 fn config() -> KafkaConfig {
     KafkaConfig::default().with_max_message_bytes(4096)
+}
+
+fn encode(event: &Envelope, template: &TopicTemplate, config: &KafkaConfig) -> Result<Record, PublishError> {
+    super::encode(event, template, config).map(|record| record.unpack())
 }
 
 fn encoded(event: &Envelope) -> Result<Record, PublishError> {
@@ -82,10 +88,10 @@ fn event_headers_named_like_system_headers_are_renamed() {
 #[test]
 fn batch_size_matches_the_wire_format() {
     let check = |key: usize, value: usize, headers: &[(usize, usize)], bytes: usize| {
-        let mut record = Record::new("t", vec![0; value]).key(vec![0; key]);
-        let header = |(name, value): &(usize, usize)| ("n".repeat(*name), Some(vec![0; *value].into()));
-        record.headers = headers.iter().map(header).collect();
-        assert_eq!(batch_bytes(&record), bytes, "{key} {value} {headers:?}");
+        let text = "x".repeat(8);
+        let texts = headers.iter().map(|&(name, value)| (&text[..name], &text[..value]));
+        let record = PackedRecord::new("t", &text[..key], texts, Some(vec![0; value].into()));
+        assert_eq!(record.batch_bytes(), bytes, "{key} {value} {headers:?}");
     };
     // 61 bytes of batch header, 1 of length, 3 of attributes and deltas, 2 of key, 2 of value and 1 of header count.
     check(1, 1, &[], 70);

@@ -42,10 +42,10 @@ pub(super) fn queue_batches(
     // For each item, the partition in whose batch it has been queued.
     let mut queued_in: Vec<Option<Partition<'_>>> = vec![None; wave.items.len()];
     for (at, item) in wave.items.iter().enumerate().take(MAX_ORDERED_RECORDS) {
-        let record = &item.record;
-        let Some(topic) = topics.get(record.topic.as_str()) else { continue };
-        let number = KeyHash(config.partitioner).partition(&record.topic, record.key.as_deref(), topic.partitions);
-        let partition = (record.topic.as_str(), number);
+        let name = item.record.topic();
+        let Some(topic) = topics.get(name) else { continue };
+        let number = KeyHash(config.partitioner).partition(name, Some(item.record.key()), topic.partitions);
+        let partition = (name, number);
 
         // An item that is not its aggregate's first unacknowledged one, the head, must share its predecessor's batch.
         let joins_predecessor = wave.predecessor(item).is_some_and(|previous| queued_in[previous] == Some(partition));
@@ -53,6 +53,7 @@ pub(super) fn queue_batches(
             continue;
         }
 
+        let record = item.record.unpack().partition(number);
         let was_added = batches.try_add(partition, record.estimated_size(), topic.max_batch_bytes);
         if !was_added {
             continue;
@@ -60,7 +61,7 @@ pub(super) fn queue_batches(
 
         // Poll once instead of awaiting. An item that the client cannot take at once stays out of the batch, and so do
         // the later items of its aggregate.
-        let enqueued = unconstrained(producer.enqueue(record.clone().partition(number))).now_or_never();
+        let enqueued = unconstrained(producer.enqueue(record)).now_or_never();
         if let Some(Ok(handle)) = enqueued {
             states[at] = ItemState::Queued(handle);
             queued_in[at] = Some(partition);

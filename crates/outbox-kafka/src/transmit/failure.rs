@@ -2,17 +2,17 @@
 
 use std::error::Error as _;
 
-use krafka::{KrafkaError, Record};
+use krafka::KrafkaError;
 use outbox_core::{ErrorKind, PublishError};
 
 use crate::connection::{QUOTA_EXCEEDED, Session};
-use crate::encode::batch_bytes;
+use crate::encode::PackedRecord;
 use crate::error::{Classification, with_remedy};
 
 /// Updates the session's health and verified topics after the client has failed a record, and returns the error.
 pub(super) fn on_record_error(
     session: &Session,
-    record: &Record,
+    record: &PackedRecord,
     error: KrafkaError,
     classification: Classification,
 ) -> PublishError {
@@ -23,7 +23,7 @@ pub(super) fn on_record_error(
     }
     match kind {
         ErrorKind::Unavailable | ErrorKind::Unconfirmed => session.require_probe(),
-        ErrorKind::Misconfigured if only_topic => session.invalidate_topic(&record.topic),
+        ErrorKind::Misconfigured if only_topic => session.invalidate_topic(record.topic()),
         _ => {}
     }
 
@@ -34,7 +34,7 @@ pub(super) fn on_record_error(
         publish_error = publish_error.ambiguous();
     }
     if only_topic {
-        publish_error = publish_error.with_topic(&record.topic);
+        publish_error = publish_error.with_topic(record.topic());
     }
     publish_error
 }
@@ -51,11 +51,11 @@ fn spares_session(error: &KrafkaError, classification: Classification) -> bool {
         || matches!(classification.kind, ErrorKind::Rejected | ErrorKind::Throttled)
 }
 
-fn describe(record: &Record, classification: Classification) -> String {
-    let topic = &record.topic;
+fn describe(record: &PackedRecord, classification: Classification) -> String {
+    let topic = record.topic();
     match classification.kind {
         ErrorKind::Misconfigured if classification.only_topic => format!("topic `{topic}` rejected the event"),
-        ErrorKind::Rejected => format!("rejected a record of {} bytes for topic `{topic}`", batch_bytes(record)),
+        ErrorKind::Rejected => format!("rejected a record of {} bytes for topic `{topic}`", record.batch_bytes()),
         ErrorKind::Throttled => format!("topic `{topic}` is throttled"),
         ErrorKind::Unconfirmed => format!("sent to topic `{topic}`, but not acknowledged"),
         ErrorKind::Unavailable => format!("not sent to topic `{topic}`"),

@@ -22,7 +22,6 @@ use std::sync::Arc;
 
 use foldhash::{HashMap, HashSet};
 use futures_util::FutureExt as _;
-use krafka::Record;
 use krafka::producer::{DeliveryHandle, Producer};
 use outbox_core::{ErrorKind, Outcome, PublishError, Receipt};
 use tokio::task::unconstrained;
@@ -34,7 +33,7 @@ pub(crate) use self::wave::Item;
 use self::wave::{ItemState, QueueResult, Wave};
 use crate::config::KafkaConfig;
 use crate::connection::{ProducerKind, Session, TopicVerifier};
-use crate::encode::batch_bytes;
+use crate::encode::PackedRecord;
 use crate::error::{Stage, classify};
 use crate::ordered::limits::Limits;
 use crate::pacer::Reservation;
@@ -87,7 +86,7 @@ impl Call<'_> {
     /// Sends one wave at a time, and returns the outcomes of all items.
     async fn send_in_waves(&self) -> Vec<Outcome> {
         let &Self { session, items, .. } = self;
-        let sizes: Vec<usize> = items.iter().map(|item| batch_bytes(&item.record)).collect();
+        let sizes: Vec<usize> = items.iter().map(|item| item.record.batch_bytes()).collect();
 
         let mut outcomes = Vec::with_capacity(items.len());
         let mut unusable = UnusableTopics::default();
@@ -201,7 +200,7 @@ impl Call<'_> {
     fn on_batch_rejected(&self, wave: &Wave<'_>, index: usize, error: PublishError, result: &mut WaveResult) {
         let item = &wave.items[index];
         // The topic's size limit may have been lowered.
-        self.topic_size_limits.invalidate(&item.record.topic);
+        self.topic_size_limits.invalidate(item.record.topic());
 
         if wave.is_head(item) {
             // The batch's error stands until `resend_alone` has the head's own outcome.
@@ -236,7 +235,7 @@ impl Call<'_> {
     /// Returns one result for each. A record whose result is an error is never sent.
     async fn queue_and_flush(
         &self,
-        records: impl Iterator<Item = (&Record, ProducerKind)>,
+        records: impl Iterator<Item = (&PackedRecord, ProducerKind)>,
         unusable: &mut UnusableTopics,
     ) -> Vec<QueueResult> {
         let mut queued = Vec::with_capacity(records.size_hint().0);
@@ -244,7 +243,7 @@ impl Call<'_> {
         let mut general_error: Option<PublishError> = None;
 
         for (record, kind) in records {
-            let earlier_error = general_error.as_ref().or_else(|| unusable.get(&record.topic));
+            let earlier_error = general_error.as_ref().or_else(|| unusable.get(record.topic()));
             if let Some(error) = earlier_error {
                 queued.push(Err(error.clone()));
                 continue;
@@ -258,7 +257,7 @@ impl Call<'_> {
                     // The error applies to every record of this topic, so fail the remaining ones immediately instead
                     // of waiting for the same error again.
                     ErrorKind::Misconfigured if error.topic().is_some() => {
-                        unusable.insert(record.topic.clone(), error.clone());
+                        unusable.insert(record.topic().to_owned(), error.clone());
                     }
                     _ => general_error = Some(error.clone()),
                 }
@@ -271,13 +270,13 @@ impl Call<'_> {
         queued
     }
 
-    async fn queue_record(&self, record: &Record, kind: ProducerKind) -> QueueResult {
+    async fn queue_record(&self, record: &PackedRecord, kind: ProducerKind) -> QueueResult {
         let producer = match kind {
             ProducerKind::Batched => Arc::clone(&self.batched),
             ProducerKind::Single | ProducerKind::Large => self.session.producer(kind, self.config).await?,
         };
 
-        match timeout_at(self.deadline, producer.enqueue(record.clone())).await {
+        match timeout_at(self.deadline, producer.enqueue(record.unpack())).await {
             Ok(Ok(handle)) => Ok(handle),
             Ok(Err(error)) => {
                 let classification = classify(&error, Stage::Enqueueing);
@@ -289,7 +288,7 @@ impl Call<'_> {
         }
     }
 
-    async fn await_record(&self, mut handle: DeliveryHandle, record: &Record, stage: Stage) -> Verdict {
+    async fn await_record(&self, mut handle: DeliveryHandle, record: &PackedRecord, stage: Stage) -> Verdict {
         // Poll once before starting a timer. The records of a batch complete together, so only the first has to wait.
         // `unconstrained` keeps Tokio's cooperative budget from making a finished handle look pending.
         let result = match unconstrained(&mut handle).now_or_never() {
@@ -333,7 +332,7 @@ impl Call<'_> {
             if let Err(error) = outcome
                 && is_delivery_timeout(error)
             {
-                *error = PublishError::new(ErrorKind::Unconfirmed, error.report()).with_topic(&*item.record.topic);
+                *error = PublishError::new(ErrorKind::Unconfirmed, error.report()).with_topic(item.record.topic());
             }
         }
     }
@@ -366,7 +365,7 @@ enum Verdict {
 
 /// Returns the distinct topics of `items` that have not failed in this call.
 fn usable_topics<'a>(items: impl Iterator<Item = &'a Item>, unusable: &UnusableTopics) -> Vec<&'a str> {
-    let topics: HashSet<&str> = items.map(|item| item.record.topic.as_str()).collect();
+    let topics: HashSet<&str> = items.map(|item| item.record.topic()).collect();
     topics.into_iter().filter(|topic| !unusable.contains_key(*topic)).collect()
 }
 

@@ -32,7 +32,8 @@ impl Cluster {
     /// Publishes an ordered batch and returns the simulated time that it took.
     async fn publish(&self) -> Duration {
         let (started, session) = (Instant::now(), self.connection.session(&self.config).await.unwrap());
-        let items = [None, Some(0)].map(|previous| Item { record: Record::new("t", "value"), previous });
+        let record = || PackedRecord::new("t", "key", std::iter::empty(), Some("value".into()));
+        let items = [None, Some(0)].map(|previous| Item { record: record(), previous });
         let outcomes = transmit(&session, &self.connection.limits, &items, started + 27 * SECOND, &self.config).await;
         assert!(outcomes.iter().all(Result::is_ok), "{outcomes:?}");
         started.elapsed()

@@ -2,11 +2,11 @@
 //!
 //! An item's *predecessor* is the previous item of its aggregate.
 
-use krafka::Record;
 use krafka::producer::DeliveryHandle;
 use outbox_core::{Outcome, PublishError};
 
 use crate::connection::ProducerKind;
+use crate::encode::PackedRecord;
 use crate::error::Stage;
 
 /// Consecutive items of one call, for which the pacer has reserved space.
@@ -59,7 +59,7 @@ impl Wave<'_> {
 
 /// An encoded event.
 pub(crate) struct Item {
-    pub(crate) record: Record,
+    pub(crate) record: PackedRecord,
     /// If the call must keep order, the index of the aggregate's previous item within the call.
     pub(crate) previous: Option<usize>,
 }
