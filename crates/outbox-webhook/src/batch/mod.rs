@@ -150,16 +150,29 @@ impl<'a> Batch<'a> {
             Err(error) => Err(error),
         };
 
-        for Pending { index, .. } in self.pending.drain(..sent.events.len()) {
-            self.report.set(index, outcome.clone());
+        let answered: Vec<_> = self.pending.drain(..sent.events.len()).collect();
+        for Pending { index, .. } in &answered {
+            self.report.set(*index, outcome.clone());
         }
-        if outcome.as_ref().is_err_and(|error| error.kind() == ErrorKind::Throttled) {
-            // The relay decides when this endpoint gets another request.
-            self.pending.clear();
-        } else if outcome.is_err() {
-            let failed: HashSet<_> = sent.events.iter().map(|event| aggregate(event)).collect();
-            self.pending.retain(|pending| !failed.contains(&aggregate(pending.element.event)));
+        if let Err(error) = &outcome {
+            self.defer_after(&answered, error);
         }
+    }
+
+    /// Removes the pending events that must not follow a failed request. After throttling, the relay decides when its
+    /// URL gets another request, or any URL if the error names no topic.
+    fn defer_after(&mut self, request: &[Pending<'a>], error: &PublishError) {
+        let is_throttled = |element: &Element<'_>| {
+            error.kind() == ErrorKind::Throttled && (error.topic().is_none() || request[0].element.has_url_of(element))
+        };
+
+        let mut waiting: HashSet<_> = request.iter().map(|pending| aggregate(pending.element.event)).collect();
+        self.pending.retain(|Pending { element, .. }| {
+            if is_throttled(element) {
+                waiting.insert(aggregate(element.event));
+            }
+            !waiting.contains(&aggregate(element.event))
+        });
     }
 
     /// Ends the call, and defers every event that has no outcome.

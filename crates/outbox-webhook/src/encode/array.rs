@@ -36,7 +36,11 @@ impl Element<'_> {
 
     /// Whether both need the same URL and headers.
     pub(crate) fn can_share_request(&self, other: &Self) -> bool {
-        self.request.uri == other.request.uri && self.request.headers == other.request.headers
+        self.has_url_of(other) && self.request.headers == other.request.headers
+    }
+
+    pub(crate) fn has_url_of(&self, other: &Self) -> bool {
+        self.request.uri == other.request.uri
     }
 }
 
