@@ -338,6 +338,21 @@ mod tests {
     }
 
     #[test]
+    fn outage_that_a_check_has_confirmed_ends_without_an_acknowledgement() {
+        for (check_error, has_outage) in [(ErrorKind::Unavailable, false), (ErrorKind::Throttled, true)] {
+            let (mut destination, mut now) = destination();
+            destination.record_failure(&PublishError::new(ErrorKind::Unconfirmed, "no"), now, 0.5);
+
+            for result in [Err(PublishError::new(check_error, "no")), Ok(())] {
+                now += Duration::from_secs(10);
+                assert!(destination.try_begin_check(IfSilent::Wait, now));
+                destination.record_check(result, now, 0.5);
+            }
+            assert_eq!(destination.has_outage(), has_outage, "{check_error}");
+        }
+    }
+
+    #[test]
     fn successful_health_check_ends_an_outage_only_if_the_broker_was_unavailable() {
         for kind in [ErrorKind::Throttled, ErrorKind::Unconfirmed, ErrorKind::Misconfigured] {
             let (mut destination, now) = destination();

@@ -5,7 +5,7 @@
 //! in these cases:
 //!
 //! - The outage is a connection failure. If publishing then fails again, checks are no longer trusted to end one.
-//! - A check revealed the outage in the first place.
+//! - A check revealed the outage in the first place, or has since found the destination unavailable.
 //! - The relay has got a new lease since, and may have no event to send.
 
 use std::sync::Arc;
@@ -69,6 +69,12 @@ impl Outages {
     }
 
     pub(super) fn record_failed_check(&mut self, error: PublishError, now: Instant) {
+        // A broker that stops during a publish first shows as a lost acknowledgement. If it refuses all waiting events
+        // after its restart, no acknowledgement would end that outage.
+        if error.kind() == ErrorKind::Unavailable {
+            self.allow_check_to_end_outage();
+        }
+
         self.begin_or_continue(Outage { error, ended_by: EndedBy::CheckOrAck }, now);
     }
 
