@@ -21,7 +21,7 @@ jobs:
     timeout-minutes: 90
     # A binary from Debian 12 needs only glibc 2.34.
     container:
-      image: rust:1.95-bookworm
+      image: rust:1.100-bookworm
       options: --init
     steps:
       - uses: actions/checkout@3d3c42e5aac5ba805825da76410c181273ba90b1 # v7.0.1

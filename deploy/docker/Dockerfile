@@ -4,7 +4,7 @@
 # The stage that provides the binary: `build` compiles it, and `release` takes it from the archives.
 ARG BINARY=build
 
-FROM rust:1.95-bookworm AS build
+FROM rust:1.100-bookworm AS build
 WORKDIR /outbox
 COPY . .
 # Brokers to compile in. Fewer brokers build faster.

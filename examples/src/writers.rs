@@ -137,7 +137,7 @@ async fn write(
 ) -> Result<Journal, OrderError> {
     let outbox = Outbox::default();
     let mut journal = Journal::default();
-    let take = || to_do.fetch_update(Relaxed, Relaxed, |left| left.checked_sub(1)).is_ok();
+    let take = || to_do.try_update(Relaxed, Relaxed, |left| left.checked_sub(1)).is_ok();
     let mut has_one = take();
     while has_one {
         let order = rng.i64(0..orders);

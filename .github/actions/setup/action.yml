@@ -5,8 +5,8 @@ runs:
   steps:
     - shell: bash
       run: |
-        rustup toolchain install 1.95.0 --profile minimal --component clippy,rustfmt
-        rustup default 1.95.0
+        rustup toolchain install 1.100.1 --profile minimal --component clippy,rustfmt
+        rustup default 1.100.1
     - uses: actions/setup-python@v7
       with:
         python-version: "3.11"

@@ -3,6 +3,8 @@
 //! In that case rustls panics when a client relies on the default provider. Every outbox client must instead reach
 //! certificate verification and report the server's untrusted CA.
 
+#![allow(deprecated, reason = "rustls deprecates `ring` for its lack of post-quantum algorithms")]
+
 use std::panic::{self, catch_unwind};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};

@@ -42,7 +42,7 @@ impl<'a> Outline<'a> {
                     1
                 }
                 ["crate" | "super", "::", ..] => {
-                    let more = rest[1..].chunks_exact(2).take_while(|pair| pair[0] == "::").count();
+                    let more = rest[1..].as_chunks::<2>().0.iter().take_while(|pair| pair[0] == "::").count();
                     let path: Path<'a> = rest.iter().step_by(2).take(1 + more).copied().collect();
                     self.references.push(absolute(module, &path));
                     1 + 2 * more

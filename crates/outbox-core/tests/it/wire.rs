@@ -51,7 +51,7 @@ fn format_names_parse_and_unknown_name_lists_valid_ones() {
     for &name in FORMATS {
         let format: Format = name.parse().unwrap();
         assert_eq!(format.as_str(), name);
-        let expected = if name == "plain" { Format::default() } else { format.clone() };
+        let expected = if name == "plain" { Format::default() } else { format };
         assert_eq!(serde_json::from_str::<Format>(&format!("\"{name}\"")).unwrap(), expected);
     }
     let error = "Plain".parse::<Format>().unwrap_err().to_string();

@@ -91,7 +91,7 @@ fn as_text(name: &[u8], value: &[u8]) -> (String, String) {
 
 /// Pairs alternating names and values.
 fn pairs(fields: &[Vec<u8>]) -> impl Iterator<Item = (&[u8], &[u8])> {
-    fields.chunks_exact(2).map(|pair| (pair[0].as_slice(), pair[1].as_slice()))
+    fields.as_chunks().0.iter().map(|[name, value]| (name.as_slice(), value.as_slice()))
 }
 
 /// Returns the items of an array of length `N`.

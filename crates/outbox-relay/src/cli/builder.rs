@@ -159,7 +159,6 @@ impl Cli {
     /// its own Tokio runtime, so call it from a `main` that is not async.
     ///
     /// Exit codes: 0 success, 1 failure, 2 invalid usage or configuration.
-    #[must_use]
     pub fn run(self) -> ExitCode {
         // Help and hints take the binary's name from this process-wide value.
         let name = self.name.or_else(program::executable).unwrap_or(STOCK_NAME);

@@ -31,7 +31,6 @@ pub use self::brokers::custom::Secret;
 pub use self::builder::Cli;
 
 /// Runs the command-line interface without additions. This is the binary's `main`; see [`Cli::run`].
-#[must_use]
 pub fn main() -> ExitCode {
     Cli::new().with_name(crate::command_line::STOCK_NAME).run()
 }

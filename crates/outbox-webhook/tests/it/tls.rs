@@ -136,7 +136,7 @@ async fn stalled_or_failed_handshake_is_reported_as_unavailable() {
 /// The publisher always uses `ring`, whether or not the process has a default crypto provider.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn process_default_crypto_provider_is_ignored() {
-    use tokio_rustls::rustls::crypto::{CryptoProvider, ring};
+    use tokio_rustls::rustls::crypto::CryptoProvider;
     let (authority, files) = (Authority::new(), Files::new());
     let receiver = Receiver::start_tls(&authority.issue("localhost", Validity::Valid), None).await;
     let ca = files.write("ca.pem", &authority.pem());
@@ -145,7 +145,11 @@ async fn process_default_crypto_provider_is_ignored() {
     assert!(CryptoProvider::get_default().is_none(), "the publisher must not install a provider");
 
     // Install a provider without cipher suites, so that any handshake that used it would fail.
-    let useless = CryptoProvider { cipher_suites: Vec::new(), kx_groups: Vec::new(), ..ring::default_provider() };
+    let useless = CryptoProvider {
+        cipher_suites: Vec::new(),
+        kx_groups: Vec::new(),
+        ..CryptoProvider::clone(&outbox_tls::ring())
+    };
     useless.install_default().unwrap();
     publish_one(&WebhookPublisher::connect(config).unwrap(), &event(2)).await.unwrap();
 }

@@ -99,7 +99,7 @@ impl Publisher for Gated {
         let failing = self
             .fails
             .as_ref()
-            .filter(|(_, left)| left.fetch_update(Relaxed, Relaxed, |left| left.checked_sub(1)).is_ok());
+            .filter(|(_, left)| left.try_update(Relaxed, Relaxed, |left| left.checked_sub(1)).is_ok());
         let Some((kind, _)) = failing else { return self.recorder.publish(events).await };
         // Fail the first event of the batch and publish the rest.
         let passed = self.recorder.publish(&events[1..]).await;

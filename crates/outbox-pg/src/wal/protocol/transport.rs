@@ -219,7 +219,7 @@ mod tests {
         ] {
             let mut roots = RootCertStore::empty();
             roots.add_parsable_certificates(outbox_tls::certificates(trusted.pem().as_bytes()).unwrap());
-            let algorithms = rustls::crypto::ring::default_provider().signature_verification_algorithms;
+            let algorithms = outbox_tls::ring().signature_verification_algorithms;
             let (verifier, name) = (Verifier { mode, roots, algorithms }, "db".try_into().unwrap());
             let accepts =
                 |certificate| verifier.verify_server_cert(certificate, &[], &name, &[], UnixTime::now()).is_ok();

@@ -262,7 +262,7 @@ impl Keys {
 #[derive(Debug)]
 pub(super) struct KeyEntry {
     /// The key's queued events, in ID order. Most keys have one or two, which need no allocation.
-    pub(super) events: SmallVec<[BoxedEvent; 2]>,
+    pub(super) events: SmallVec<BoxedEvent, 2>,
     pub(super) aggregate: AggregateHash,
     /// The partition of the route's events to which the aggregate belongs. Relays own whole buckets.
     pub(super) bucket: u16,

@@ -110,7 +110,7 @@ impl Store for RejectingStore {
     }
 
     async fn promote(&self, route: &str) -> Result<Promotion, StoreError> {
-        if self.rejected_promotions.fetch_update(Relaxed, Relaxed, |calls| calls.checked_sub(1)).is_ok() {
+        if self.rejected_promotions.try_update(Relaxed, Relaxed, |calls| calls.checked_sub(1)).is_ok() {
             let refusal = Some(StoreError::new(StoreErrorKind::Failed, "a custom check constraint"));
             return Ok(Promotion { events: 0, more: true, refusal });
         }

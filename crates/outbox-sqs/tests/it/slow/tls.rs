@@ -1,5 +1,7 @@
 //! TLS tests, with the emulator behind a TLS-terminating proxy.
 
+#![allow(deprecated, reason = "rustls deprecates `ring` for its lack of post-quantum algorithms")]
+
 use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;

@@ -54,7 +54,12 @@ fn decodings(bytes: &[u8]) -> Vec<Vec<u8>> {
 }
 
 fn from_hex(digits: &[u8]) -> Vec<u8> {
-    digits.chunks_exact(2).map(|pair| u8::from_str_radix(str::from_utf8(pair).unwrap(), 16).unwrap()).collect()
+    digits
+        .as_chunks::<2>()
+        .0
+        .iter()
+        .map(|pair| u8::from_str_radix(str::from_utf8(pair).unwrap(), 16).unwrap())
+        .collect()
 }
 
 fn from_base64(digits: &[u8]) -> Vec<u8> {
