@@ -39,8 +39,8 @@ func pay(db *sql.DB) error {
 	if _, err = tx.Exec(`SAVEPOINT event`); err != nil {
 		return err
 	}
-	var refused *pq.Error
-	if _, err = tx.Exec(enqueue, "17", "", `{}`, nil); errors.As(err, &refused) {
+	_, err = tx.Exec(enqueue, "17", "", `{}`, nil)
+	if refused, ok := errors.AsType[*pq.Error](err); ok {
 		fmt.Println("refused:", refused.Constraint) // events_event_type
 		if _, err = tx.Exec(`ROLLBACK TO SAVEPOINT event`); err != nil {
 			return err

@@ -60,7 +60,7 @@ pub fn promtool(progress: &dyn Fn(&str)) -> Result<PathBuf> {
 /// decoder of published messages.
 ///
 /// # Errors
-/// Fails if Python 3.10 or newer with pip is not installed, or the download fails.
+/// Fails if Python 3.15 or newer with pip is not installed, or the download fails.
 pub fn cloudevents_sdk(progress: &dyn Fn(&str)) -> Result<PathBuf> {
     python("cloudevents==2.2.0", "about 1 MB", progress)
 }
@@ -115,7 +115,8 @@ pub fn shell_linters(progress: &dyn Fn(&str)) -> Result<[PathBuf; 2]> {
     tools("shell-linters", ["shellcheck", "actionlint"], &["shellcheck=0.11", "actionlint=1.7"], progress)
 }
 
-/// Returns the path of `go`. Downloads it from conda-forge unless it is on the `PATH`.
+/// Returns the path of `go`. Downloads it from conda-forge unless it is on the `PATH`. An older Go switches to the
+/// release that a module requires.
 ///
 /// # Errors
 /// As for [`kubernetes_tools`].

@@ -1,6 +1,6 @@
 module consumer
 
-go 1.25.0
+go 1.27
 
 require (
 	github.com/ThreeDotsLabs/watermill v1.5.3
@@ -16,6 +16,6 @@ require (
 	github.com/lithammer/shortuuid/v3 v3.0.7 // indirect
 	github.com/oklog/ulid v1.3.1 // indirect
 	github.com/pkg/errors v0.9.1 // indirect
-	github.com/rabbitmq/amqp091-go v1.10.0 // indirect
-	google.golang.org/protobuf v1.36.11 // indirect
+	github.com/rabbitmq/amqp091-go v1.17.0 // indirect
+	google.golang.org/protobuf v1.36.12 // indirect
 )
