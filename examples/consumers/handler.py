@@ -47,7 +47,7 @@ class Handler(BaseHTTPRequestHandler):
             if self.db is not None:
                 self.db.close()  # after a failover, a new connection reaches the new primary
             return 503  # an outage: everything waits, and no attempt is used
-        except Exception:
+        except Exception:  # noqa: BLE001
             traceback.print_exc()
             return 500  # a failure of this event: it is retried, and its aggregate waits
 

@@ -35,7 +35,7 @@ pub(crate) fn lint() -> Outcome {
         "crates/outbox-relay/tests/it/cli",
         "tests/it/frameworks/projects",
     ]))?;
-    let options = ["--noEmit", "--allowJs", "--checkJs", "--strict", "--skipLibCheck", "--target", "es2022"];
+    let options = ["--noEmit", "--allowJs", "--checkJs", "--strict", "--skipLibCheck", "--target", "es2025"];
     execute(tool("tsc").args(options).arg(format!("{ASSETS}/console.js")))?;
     let mut with_node_types = tool("tsc");
     with_node_types.args(["--module", "commonjs", "--types", "node,pg", "--typeRoots"]).arg(modules.join("@types"));

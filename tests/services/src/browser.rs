@@ -23,13 +23,13 @@ const PROGRAMS: [&str; 5] = [
 const NODE_PACKAGES: [&str; 9] = [
     "axe-core@4.11.0",
     "playwright-core@1.64.1",
-    "eslint@9.39.1",
-    "@eslint/js@9.39.1",
-    "@eslint/css@0.14.1",
-    "@types/node@20.19.9",
-    "@types/pg@8.15.5",
-    "globals@14.0.0",
-    "typescript@5.9.3",
+    "eslint@10.17.0",
+    "@eslint/js@10.0.1",
+    "@eslint/css@2.0.1",
+    "@types/node@26.6.13",
+    "@types/pg@8.23.1",
+    "globals@17.16.0",
+    "typescript@7.1.2",
 ];
 
 /// Installs Playwright, ESLint and TypeScript, and returns their `node_modules` directory.
@@ -37,7 +37,7 @@ const NODE_PACKAGES: [&str; 9] = [
 /// # Errors
 /// Fails if npm is not installed or the download fails.
 pub fn node_modules(progress: &dyn Fn(&str)) -> Result<PathBuf> {
-    npm("console-tools-3", &NODE_PACKAGES, progress)
+    npm("console-tools-4", &NODE_PACKAGES, progress)
 }
 
 /// Returns a `node` command whose script can load `playwright-core` and finds the browser in `OUTBOX_TEST_CHROMIUM`.

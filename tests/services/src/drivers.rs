@@ -12,10 +12,10 @@ use crate::process::{on_path, run};
 use crate::{Result, ServiceError, java};
 
 /// The Python driver, with a bundled libpq.
-const PSYCOPG: [&str; 2] = ["psycopg==3.3.10", "psycopg-binary==3.3.10"];
+const PSYCOPG: [&str; 2] = ["psycopg==3.3.11", "psycopg-binary==3.3.11"];
 
-const MYPY: &str = "mypy==1.18.2";
-const RUFF: &str = "ruff==0.14.0";
+const MYPY: &str = "mypy==2.5.0";
+const RUFF: &str = "ruff==0.17.9";
 
 /// The Node.js driver.
 const NODE_PG: &str = "pg@8.23.1";
@@ -24,12 +24,12 @@ const NODE_PG: &str = "pg@8.23.1";
 const JDBC: &str = "libpostgresql-jdbc-java";
 
 /// The version of the Java driver that Maven downloads on other systems.
-const JDBC_VERSION: &str = "42.7.7";
+const JDBC_VERSION: &str = "42.7.15";
 
 /// Downloads psycopg unless it is cached, and returns the directory for `PYTHONPATH`.
 ///
 /// # Errors
-/// Fails if Python 3.10 or newer with pip is not installed, or the download fails.
+/// Fails if Python 3.15 or newer with pip is not installed, or the download fails.
 pub fn psycopg(progress: &dyn Fn(&str)) -> Result<PathBuf> {
     pip("psycopg", &PSYCOPG, progress)
 }
@@ -49,7 +49,7 @@ pub fn check_python(source: &Path, progress: &dyn Fn(&str)) -> Result<()> {
 /// Fails if Ruff cannot be downloaded, or reports a problem.
 pub fn lint_python(source: &Path, progress: &dyn Fn(&str)) -> Result<()> {
     let ruff = python(RUFF, "about 15 MB", progress)?.join("bin/ruff");
-    run(Command::new(ruff).args(["check", "--no-cache"]).arg(source)).map(drop)
+    run(Command::new(ruff).args(["check", "--no-cache", "--target-version=py315"]).arg(source)).map(drop)
 }
 
 /// Runs `mypy --strict` on a program that imports the packages in `imports`.
@@ -68,7 +68,7 @@ pub(crate) fn python_with(packages: &[PathBuf]) -> Result<Command> {
 }
 
 fn pip(module: &str, packages: &[&str], progress: &dyn Fn(&str)) -> Result<PathBuf> {
-    let target = make_base_dir()?.join(module);
+    let target = make_base_dir()?.join(packages[0]);
     if target.join(module).is_dir() {
         return Ok(target);
     }
@@ -91,7 +91,7 @@ pub fn node_pg(progress: &dyn Fn(&str)) -> Result<PathBuf> {
 /// # Errors
 /// See [`node_pg`].
 pub fn nestjs(progress: &dyn Fn(&str)) -> Result<PathBuf> {
-    npm("nestjs", &["@nestjs/microservices@11.2.12", "amqp-connection-manager@4.1.15", "amqplib@0.10.9"], progress)
+    npm("nestjs-12", &["@nestjs/microservices@12.8.0", "amqp-connection-manager@5.0.1", "amqplib@2.4.6"], progress)
 }
 
 /// Downloads the JDBC driver with `apt-get`, or else Maven, unless it is cached, and returns the JAR file.

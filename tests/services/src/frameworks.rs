@@ -11,20 +11,22 @@ use crate::process::run;
 use crate::{Result, ServiceError, drivers, java};
 
 const CELERY: &str = "celery==5.7.0";
-const FASTSTREAM: &str = "faststream[nats]==0.7.8";
-const SPRING_BOOT: &str = "3.5.6";
+const FASTSTREAM: &str = "faststream[nats]==0.7.9";
+const SPRING_BOOT: &str = "4.2.1";
 
 const NESTJS: [&str; 5] = [
-    "@nestjs/common@11.2.12",
-    "@nestjs/core@11.2.12",
-    "@nestjs/microservices@11.2.12",
-    "amqp-connection-manager@4.1.15",
-    "amqplib@0.10.9",
+    "@nestjs/common@12.9.0",
+    "@nestjs/core@12.9.0",
+    "@nestjs/microservices@12.8.0",
+    "amqp-connection-manager@5.0.1",
+    "amqplib@2.4.6",
 ];
 
 const NODE_ORMS: [&str; 3] = ["drizzle-orm@0.45.4", "sequelize@6.37.8", "pg@8.23.1"];
-const TYPEORM: [&str; 3] = ["typeorm@1.1.4", "typescript@5.9.3", "pg@8.23.1"];
+const TYPEORM: [&str; 3] = ["typeorm@1.1.4", "typescript@7.1.2", "pg@8.23.1"];
 
+/// Prisma 8 has no `@prisma/client`, which the manual's recipe uses.
+///
 /// The schema engine has the version of `@prisma/engines-version` that this release of Prisma depends on.
 const PRISMA: [&str; 5] = [
     "prisma@7.10.1",
@@ -43,7 +45,7 @@ const WATERMILL_MODULE: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/../it/frame
 /// Fails if Node.js or npm is not installed, or the download fails.
 pub fn nestjs(progress: &dyn Fn(&str)) -> Result<Command> {
     let mut command = Command::new("node");
-    command.env("NODE_PATH", npm("nestjs-server", &NESTJS, progress)?);
+    command.env("NODE_PATH", npm("nestjs-server-12", &NESTJS, progress)?);
     Ok(command)
 }
 
@@ -68,13 +70,13 @@ pub fn prisma(progress: &dyn Fn(&str)) -> Result<PathBuf> {
 /// # Errors
 /// See [`nestjs`].
 pub fn typeorm(progress: &dyn Fn(&str)) -> Result<PathBuf> {
-    npm("typeorm", &TYPEORM, progress)
+    npm("typeorm-2", &TYPEORM, progress)
 }
 
 /// Returns a `python3` command that can import Celery.
 ///
 /// # Errors
-/// Fails if Python 3.10 or newer with pip is not installed, or the download fails.
+/// Fails if Python 3.15 or newer with pip is not installed, or the download fails.
 pub fn celery(progress: &dyn Fn(&str)) -> Result<Command> {
     drivers::python_with(&[python(CELERY, "about 11 MB", progress)?])
 }
@@ -97,7 +99,7 @@ pub fn spring(progress: &dyn Fn(&str)) -> Result<PathBuf> {
         progress("Spring: downloading with Maven (about 45 MB)");
         let version = format!("boot.version={SPRING_BOOT}");
         java::download(&home, include_str!("frameworks/pom.xml"), &version).map_err(|error| {
-            ServiceError::with_context("can't download Spring (install Maven and JDK 17 or newer)", error)
+            ServiceError::with_context("can't download Spring (install Maven and JDK 25 or newer)", error)
         })?;
     }
     Ok(home.join("libs"))
@@ -120,7 +122,7 @@ pub fn compile_with_spring(source: &Path, classes: &Path, progress: &dyn Fn(&str
 /// Builds the tests' Watermill consumer unless it is up to date, and returns a command that runs it.
 ///
 /// # Errors
-/// Fails if Go 1.25 or newer is not installed, or the download or the build fails.
+/// Fails if Go 1.27 or newer is not installed, or the download or the build fails.
 pub fn watermill(progress: &dyn Fn(&str)) -> Result<Command> {
     let _lock = lock("watermill")?;
     let program = make_base_dir()?.join("watermill");
@@ -131,6 +133,6 @@ pub fn watermill(progress: &dyn Fn(&str)) -> Result<Command> {
         .args(["build", "-buildvcs=false", "-o"])
         .arg(&program)
         .current_dir(WATERMILL_MODULE))
-    .map_err(|error| ServiceError::with_context("can't build Watermill (install Go 1.25 or newer)", error))?;
+    .map_err(|error| ServiceError::with_context("can't build Watermill (install Go 1.27 or newer)", error))?;
     Ok(Command::new(program))
 }

@@ -8,7 +8,7 @@ use crate::cache::{lock, populate};
 use crate::process::{homebrew, run};
 use crate::{Result, ServiceError};
 
-const MAVEN_GOAL: &str = "org.apache.maven.plugins:maven-dependency-plugin:3.8.1:copy-dependencies";
+const MAVEN_GOAL: &str = "org.apache.maven.plugins:maven-dependency-plugin:3.11.0:copy-dependencies";
 
 /// How the JVM is tuned.
 #[derive(Debug, Clone, Default)]

@@ -14,7 +14,7 @@ use crate::{Result, ServiceError, drivers, java, packages};
 /// The environment variable that holds the endpoint of a running emulator, such as `http://127.0.0.1:8085`.
 pub const URL_VARIABLE: &str = "OUTBOX_TEST_PUBSUB_URL";
 
-const PYTHON_CLIENT: &str = "google-cloud-pubsub==2.31.1";
+const PYTHON_CLIENT: &str = "google-cloud-pubsub==2.44.1";
 const JAR_PREFIX: &str = "cloud-pubsub-emulator-";
 const SPEC: Spec = Spec {
     name: "the Pub/Sub emulator",

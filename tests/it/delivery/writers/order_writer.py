@@ -1,4 +1,5 @@
 """Changes orders with the manual's SQLAlchemy recipe. `orms.rs` describes the input and the output."""
+# ruff: noqa: RUF012
 
 import sys
 

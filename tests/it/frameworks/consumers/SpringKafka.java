@@ -5,7 +5,7 @@ import org.springframework.boot.autoconfigure.EnableAutoConfiguration;
 import org.springframework.kafka.annotation.KafkaListener;
 import org.springframework.messaging.handler.annotation.Header;
 
-/** A Spring Kafka listener with JsonDeserializer. Arguments: the broker's address and the topic. */
+/** A Spring Kafka listener with JacksonJsonDeserializer. Arguments: the broker's address and the topic. */
 @EnableAutoConfiguration
 public class SpringKafka {
     @KafkaListener(topics = "${topic}", groupId = "${topic}")
@@ -18,7 +18,7 @@ public class SpringKafka {
                 SpringKafka.class,
                 "--spring.kafka.bootstrap-servers=" + arguments[0],
                 "--topic=" + arguments[1],
-                "--spring.kafka.consumer.value-deserializer=org.springframework.kafka.support.serializer.JsonDeserializer",
+                "--spring.kafka.consumer.value-deserializer=org.springframework.kafka.support.serializer.JacksonJsonDeserializer",
                 "--spring.kafka.consumer.properties.spring.json.type.mapping=order.placed:shop.OrderPlaced",
                 "--spring.kafka.consumer.properties.allow.auto.create.topics=false",
                 "--spring.kafka.consumer.auto-offset-reset=earliest",

@@ -1,5 +1,5 @@
 """Runs a step of the manual's Django recipe. `orm_recipes.rs` describes the steps."""
-# ruff: noqa: F401, F841
+# ruff: noqa: F401
 
 import json
 import sys
@@ -22,7 +22,7 @@ settings.configure(
 )
 django.setup()
 
-from shop.models import Event, Order  # noqa: E402
+from shop.models import Event, Order
 
 if step == "migrate":
     call_command("makemigrations", "shop")

@@ -11,7 +11,7 @@ function run(command) {
 
 async function main() {
   if (step === "migrate") {
-    run("tsc --strict --skipLibCheck --experimentalDecorators --target es2022 --module node16 shop.ts");
+    run("tsc --strict --skipLibCheck --experimentalDecorators --target es2025 --module nodenext shop.ts");
     run("typeorm migration:generate --dataSource shop.js --outputJs migrations/shop");
     run("typeorm migration:run --dataSource shop.js");
     return;
