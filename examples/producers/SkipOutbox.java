@@ -12,7 +12,7 @@ import org.hibernate.tool.schema.spi.SchemaFilterProvider;
 public final class SkipOutbox implements SchemaFilterProvider, SchemaFilter {
     private static final Identifier OUTBOX = Identifier.toIdentifier("outbox");
 
-    @Override public boolean includeNamespace(Namespace namespace) { return !OUTBOX.equals(namespace.getName().getSchema()); }
+    @Override public boolean includeNamespace(Namespace namespace) { return !OUTBOX.equals(namespace.getName().schema()); }
     @Override public boolean includeTable(Table table) { return !OUTBOX.getText().equals(table.getSchema()); }
     @Override public boolean includeSequence(Sequence sequence) { return true; }
 

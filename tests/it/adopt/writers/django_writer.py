@@ -1,7 +1,5 @@
 """A Django service with its own outbox table. `live/orms.rs` describes the arguments and the output."""
 
-from __future__ import annotations
-
 import os
 import random
 import sys

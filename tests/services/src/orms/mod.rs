@@ -8,13 +8,11 @@ use crate::packages::python;
 use crate::process::run;
 use crate::{Result, ServiceError, drivers, java};
 
-const HIBERNATE: &str = "6.6.29.Final";
-const DJANGO: &str = "django==5.2.20";
-const DJANGO_STUBS: &str = "django-stubs==5.2.7";
-
-/// Release 2.1 needs Python 3.11.
-const SQLALCHEMY: &str = "sqlalchemy==2.0.59";
-const ALEMBIC: &str = "alembic==1.20.1";
+const HIBERNATE: &str = "7.4.18.Final";
+const DJANGO: &str = "django==6.1.4";
+const DJANGO_STUBS: &str = "django-stubs==6.1.4";
+const SQLALCHEMY: &str = "sqlalchemy==2.1.11";
+const ALEMBIC: &str = "alembic==1.21.0";
 
 /// Downloads Hibernate and the JDBC driver unless they are cached, and returns the directory of their JAR files.
 ///
@@ -25,7 +23,7 @@ pub fn hibernate(progress: &dyn Fn(&str)) -> Result<PathBuf> {
     if !home.is_dir() {
         progress("Hibernate: downloading with Maven (about 25 MB)");
         java::download(&home, include_str!("pom.xml"), &format!("release={HIBERNATE}")).map_err(|error| {
-            ServiceError::with_context("can't download Hibernate (install Maven and JDK 17 or newer)", error)
+            ServiceError::with_context("can't download Hibernate (install Maven and JDK 25 or newer)", error)
         })?;
     }
     Ok(home.join("libs"))
@@ -49,7 +47,7 @@ pub fn compile_with_hibernate(source: &Path, classes: &Path, progress: &dyn Fn(&
 /// Downloads Django and psycopg unless they are cached, and returns a `python3` command that can import them.
 ///
 /// # Errors
-/// Fails if Python 3.10 or newer with pip is not installed, or the download fails.
+/// Fails if Python 3.15 or newer with pip is not installed, or the download fails.
 pub fn django(progress: &dyn Fn(&str)) -> Result<Command> {
     drivers::python_with(&[python(DJANGO, "about 9 MB", progress)?, drivers::psycopg(progress)?])
 }
@@ -65,7 +63,7 @@ pub fn check_django_types(source: &Path, progress: &dyn Fn(&str)) -> Result<()> 
 /// Downloads SQLAlchemy and psycopg unless they are cached, and returns a `python3` command that can import them.
 ///
 /// # Errors
-/// Fails if Python 3.10 or newer with pip is not installed, or the download fails.
+/// Fails if Python 3.15 or newer with pip is not installed, or the download fails.
 pub fn sqlalchemy(progress: &dyn Fn(&str)) -> Result<Command> {
     drivers::python_with(&[sqlalchemy_package(progress)?, drivers::psycopg(progress)?])
 }
