@@ -23,12 +23,12 @@ class Producer {
         }
     }
 
-    public static void main(String[] args) throws SQLException {
+    void main() throws SQLException {
         try (Connection conn = DriverManager.getConnection(System.getenv("JDBC_URL"));
                 Statement statement = conn.createStatement()) {
             conn.setAutoCommit(false); // otherwise each statement commits separately
             statement.execute("INSERT INTO orders (id, total_cents) VALUES (17, 4200)");
-            String placed = "{\"order\": 17, \"customer\": \"Zo\u00eb\"}"; // from a JSON library
+            String placed = "{\"order\": 17, \"customer\": \"Zoë\"}"; // from a JSON library
             write(conn, ENQUEUE, "17", "order.placed", placed, "{\"tenant\": \"acme\"}");
             write(conn, SCHEDULE, "17", "order.review", "{\"order\": 17}", "7 days");
 
@@ -45,14 +45,14 @@ class Producer {
             } catch (PSQLException error) {
                 conn.rollback(savepoint);
                 // events_event_type
-                System.out.println("refused: " + error.getServerErrorMessage().getConstraint());
+                IO.println("refused: " + error.getServerErrorMessage().getConstraint());
             }
             conn.commit();
 
             statement.execute("INSERT INTO orders (id, total_cents) VALUES (18, 4200)");
             write(conn, ENQUEUE, "18", "order.placed", "{\"order\": 18}", null);
             conn.rollback(); // discards the order and the event
-            System.out.println("enqueued: order 17");
+            IO.println("enqueued: order 17");
         }
     }
 }

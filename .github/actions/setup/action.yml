@@ -9,14 +9,18 @@ runs:
         rustup default 1.95.0
     - uses: actions/setup-python@v7
       with:
-        python-version: "3.11"
+        python-version: "3.15"
     - uses: actions/setup-node@v7
       with:
-        node-version: 24
+        node-version: 26
     - uses: actions/setup-java@v5
       with:
         distribution: temurin
-        java-version: 17
+        java-version: 25
+    - uses: actions/setup-go@v6
+      with:
+        go-version: "1.27"
+        cache: false
     - uses: mamba-org/setup-micromamba@v3
       with:
         init-shell: none

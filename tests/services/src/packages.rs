@@ -49,7 +49,7 @@ pub(crate) fn python(package: &str, size: &str, progress: &dyn Fn(&str)) -> Resu
     Ok(target)
 }
 
-/// Creates `target` with `pip install`. The options must exist in pip 21, which macOS ships.
+/// Creates `target` with `pip install`.
 pub(crate) fn pip_install(arguments: &[&str], target: &Path) -> Result<()> {
     populate(target, |work| {
         run(Command::new("python3")

@@ -40,8 +40,8 @@ const STORE: Suite = Suite { binary: "outbox-pg::it", prefix: "" };
 /// The keys of the needs that `cargo xtask test` meets without a tier. A test with any other need runs with `--ci`.
 pub(super) const QUICK: [&str; 4] = ["pg", "amqp", "nats", "sqs"];
 
-const PYTHON: &str = "Python 3.10 or later with pip";
-const NODE: &str = "Node.js 20 or later with npm";
+const PYTHON: &str = "Python 3.15 or later with pip";
+const NODE: &str = "Node.js 26 or later with npm";
 
 pub(super) static NEEDS: &[Need] = &[
     Need {
@@ -131,7 +131,7 @@ pub(super) static NEEDS: &[Need] = &[
     Need {
         key: "kafka",
         source: Source::Broker("kafka"),
-        prerequisite: "JDK 17 or later and Maven",
+        prerequisite: "JDK 25 or later and Maven 3.10 or later",
         tests: Scope::named(&["kafka", "debezium"]),
     },
     Need {
@@ -210,13 +210,13 @@ pub(super) static NEEDS: &[Need] = &[
     Need {
         key: "java",
         source: Source::Tool(&["java"], || drivers::jdbc(&progress).map(drop)),
-        prerequisite: "JDK 17 or later",
+        prerequisite: "JDK 25 or later",
         tests: Scope::named(&["java"]),
     },
     Need {
         key: "hibernate",
         source: Source::Tool(&["javac"], || orms::hibernate(&progress).map(drop)),
-        prerequisite: "JDK 17 or later and Maven",
+        prerequisite: "JDK 25 or later and Maven 3.10 or later",
         tests: Scope::named(&["hibernate"]),
     },
     Need {
@@ -258,13 +258,13 @@ pub(super) static NEEDS: &[Need] = &[
     Need {
         key: "spring",
         source: Source::Tool(&["javac"], || frameworks::spring(&progress).map(drop)),
-        prerequisite: "JDK 17 or later and Maven",
+        prerequisite: "JDK 25 or later and Maven 3.10 or later",
         tests: Scope::named(&["spring"]),
     },
     Need {
         key: "watermill",
         source: Source::Tool(&[], || frameworks::watermill(&progress).map(drop)),
-        prerequisite: "micromamba, or Go 1.25 or later",
+        prerequisite: "micromamba, or Go 1.27 or later",
         tests: Scope::named(&["watermill"]),
     },
     Need {

@@ -162,7 +162,7 @@ fn install() -> Result<PathBuf> {
     let home = base_dir().join(format!("debezium-{VERSION}"));
     if !home.is_dir() {
         java::download(&home, include_str!("pom.xml"), &format!("release={VERSION}")).map_err(|error| {
-            ServiceError::with_context("can't download Debezium (install Maven and JDK 17 or newer)", error)
+            ServiceError::with_context("can't download Debezium (install Maven and JDK 25 or newer)", error)
         })?;
     }
     Ok(home)

@@ -206,7 +206,7 @@ impl Kafka {
         }
         run(&mut command)
             .map(drop)
-            .map_err(|error| ServiceError::with_context("can't format Kafka's storage (needs Java 17 or newer)", error))
+            .map_err(|error| ServiceError::with_context("can't format Kafka's storage (needs Java 25 or newer)", error))
     }
 
     fn launch(&mut self, arguments: &[&str]) -> Result<()> {

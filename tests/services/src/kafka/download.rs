@@ -19,7 +19,7 @@ pub fn download(progress: &dyn Fn(&str)) -> Result<PathBuf> {
     let home = download_dir();
     progress(&format!("Apache Kafka {VERSION}: downloading with Maven (about 45 MB)"));
     java::download(&home, include_str!("pom.xml"), &format!("kafka.version={VERSION}")).map_err(|error| {
-        ServiceError::new(format!("Kafka could not be downloaded (install Maven and Java 17 or newer): {error}"))
+        ServiceError::new(format!("Kafka could not be downloaded (install Maven and Java 25 or newer): {error}"))
     })?;
     if let Err(error) = archive_classes(&home) {
         progress(&format!("Apache Kafka {VERSION}: continuing without class data sharing: {error}"));

@@ -30,11 +30,10 @@ impl Emulator {
         }
     }
 
-    /// The version that is downloaded.
+    /// The version that is downloaded. The published conformance results name it.
     #[must_use]
     pub const fn version(self) -> &'static str {
         match self {
-            // The newest release that runs on Node.js 20.
             Self::Fauxqs => "1.9.2",
             Self::Ministack => "1.5.33",
         }

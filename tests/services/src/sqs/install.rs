@@ -20,7 +20,7 @@ pub fn install(emulator: Emulator, progress: &dyn Fn(&str)) -> Result<PathBuf> {
     let (installed, needs) = match emulator {
         Emulator::Fauxqs => {
             progress(&format!("{name}: downloading with npm"));
-            (npm_install(&[&format!("{name}@{version}")], &target), "Node.js 20 with npm")
+            (npm_install(&[&format!("{name}@{version}")], &target), "Node.js 26 with npm")
         }
         Emulator::Ministack => {
             progress(&format!("{name}: downloading with pip"));
