@@ -21,8 +21,8 @@ const PROGRAMS: [&str; 5] = [
 ];
 
 const NODE_PACKAGES: [&str; 9] = [
-    "axe-core@4.11.0",
-    "playwright-core@1.64.1",
+    "axe-core@4.14.2",
+    "playwright-core@1.66.1",
     "eslint@10.17.0",
     "@eslint/js@10.0.1",
     "@eslint/css@2.0.1",
