@@ -29,19 +29,27 @@ fn check(library: &Path, program: &str) -> Output {
     rustc.current_dir(concat!(env!("CARGO_MANIFEST_DIR"), "/../.."));
     rustc.args(["--edition=2024", "--crate-type=lib", "--emit=metadata", "--cap-lints=allow"]);
     rustc.arg(format!("--extern=outbox_consumer={}", library.display()));
-    rustc.arg(format!("-Ldependency={}", library.parent().unwrap().display()));
+    rustc.args(output_directories().map(|directory| format!("-Ldependency={}", directory.display())));
     rustc.arg("--out-dir").arg(directory.path()).arg(file).output().unwrap()
 }
 
-/// Returns the latest build of this crate that the compiler can read. Cargo keeps them all beside the test's binary.
+fn entries(directory: PathBuf) -> impl Iterator<Item = PathBuf> {
+    fs::read_dir(directory).into_iter().flatten().map(|entry| entry.unwrap().path())
+}
+
+/// Returns the output directory of every build, which Cargo names `build/PACKAGE/HASH/out`. One holds the test's binary.
+fn output_directories() -> impl Iterator<Item = PathBuf> {
+    let build = std::env::current_exe().unwrap().ancestors().nth(4).unwrap().to_owned();
+    entries(build).flat_map(entries).map(|unit| unit.join("out"))
+}
+
+/// Returns the latest build of this crate that the compiler can read.
 fn library() -> PathBuf {
-    let binary = std::env::current_exe().unwrap();
     let mut builds = Vec::new();
-    for entry in fs::read_dir(binary.parent().unwrap()).unwrap() {
-        let entry = entry.unwrap();
-        let name = entry.file_name().into_string().unwrap();
-        if name.starts_with("liboutbox_consumer-") && name.ends_with(".rmeta") && is_from_workspace(&entry.path()) {
-            builds.push(entry.path());
+    for file in output_directories().flat_map(entries) {
+        let name = file.file_name().unwrap().to_string_lossy();
+        if name.starts_with("liboutbox_consumer-") && name.ends_with(".rmeta") && is_from_workspace(&file) {
+            builds.push(file);
         }
     }
 
@@ -52,7 +60,7 @@ fn library() -> PathBuf {
 
 /// Whether this build was compiled from the workspace's sources.
 ///
-/// `cargo package` leaves its own build in the same directory. The compiler cannot find that build's source files, so
+/// `cargo package` leaves its own build among the others. The compiler cannot find that build's source files, so
 /// its errors would not quote our advice.
 fn is_from_workspace(build: &Path) -> bool {
     // Cargo lists the sources of `libNAME.rmeta` in `NAME.d`.
