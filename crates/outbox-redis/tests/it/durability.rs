@@ -86,6 +86,7 @@ async fn slow_batch_confirms_what_it_has_stored_and_defers_the_rest() {
     run(&url, "CLIENT PAUSE 600000 WRITE").await;
     let resume = async {
         until(|| is_holding_a_client(&url)).await;
+        // tidy: the duration is the length of the fault, and the server cannot use a paused clock
         tokio::time::sleep(Duration::from_millis(4100)).await;
         run(&url, "CLIENT UNPAUSE").await;
     };

@@ -90,6 +90,7 @@ async fn window_stays_low_while_events_with_lost_acknowledgements_are_resent() {
 
     for delivered in [4_000, 8_000, 12_000] {
         publisher.wait_for(delivered).await;
+        // tidy: the clock is paused, and this moves it to the middle of the next call
         tokio::time::sleep(SECOND / 2).await;
         let resent = publisher.view(|view| view.in_flight());
         assert!((1..=2_000).contains(&resent), "{resent} events were resent at once");
