@@ -1,10 +1,9 @@
 //! Servers that are reachable but refuse writes.
 
-use std::net::TcpListener;
-
 use outbox_core::{ErrorKind, Publisher};
 use outbox_fixtures::publishing::until;
 use outbox_fixtures::redis::private_server_with;
+use outbox_testkit::services::process::free_port;
 
 use crate::fixture::{assert_refused, connect, duplicates, events, ids, new_config, run, stored_ids};
 
@@ -36,7 +35,7 @@ async fn refused_writes_are_outages_and_store_nothing() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn cluster_with_one_shard_works_once_it_serves_its_slots() {
     // The default cluster port, the client port plus 10,000, may be out of range.
-    let port = TcpListener::bind("127.0.0.1:0").unwrap().local_addr().unwrap().port().to_string();
+    let port = free_port().unwrap().to_string();
     let server = private_server_with(&["--cluster-enabled", "yes", "--cluster-port", &port]);
     let fixed = connect(new_config(server.url(), "orders"));
     assert_refused(&fixed, ErrorKind::Unavailable, None, "CLUSTERDOWN").await;

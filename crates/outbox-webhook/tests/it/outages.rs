@@ -14,6 +14,7 @@ use hyper::{Request, Response};
 use hyper_util::rt::TokioIo;
 use outbox_core::{ErrorKind, Publisher};
 use outbox_testkit::proxy::{FaultProxy, Mode};
+use outbox_testkit::services::process::free_port;
 use outbox_webhook::WebhookPublisher;
 use tokio::net::TcpListener;
 
@@ -103,7 +104,7 @@ async fn large_batch_fails_fast_when_endpoint_is_unreachable() {
     proxy.set_mode(Mode::Blackhole);
     let silent = config(format!("https://localhost:{}/", proxy.addr().port()));
     let silent = silent.with_connect_timeout(Duration::from_secs(1)).with_max_in_flight(1);
-    let refusing = config(Receiver::start().await.url("/"));
+    let refusing = config(format!("http://127.0.0.1:{}/", free_port().unwrap()));
     for (config, cause) in [(silent, "no connection to localhost within 1s"), (refusing, "can't connect to 127.0.0.1:")]
     {
         let publisher = WebhookPublisher::connect(config).unwrap();

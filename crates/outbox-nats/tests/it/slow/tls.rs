@@ -8,6 +8,7 @@ use outbox_nats::{NatsConfig, NatsPublisher};
 use outbox_testkit::certificates::{Authority, Identity, Validity};
 use outbox_testkit::crypto::InstalledProvider;
 use outbox_testkit::services::nats::{Nats, Options, Tls, Version};
+use outbox_testkit::services::process::free_port;
 use tokio::io::{AsyncBufReadExt as _, AsyncReadExt as _, AsyncWriteExt as _, BufReader, copy_bidirectional};
 use tokio::net::{TcpListener, TcpStream};
 
@@ -155,7 +156,7 @@ async fn address_from_the_unencrypted_greeting_is_not_used() {
     let authority = Authority::new();
     let start = || tls_server(Version::New, authority.issue("localhost", Validity::Valid), None);
     let (server, other) = (start(), start());
-    let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
+    let listener = TcpListener::bind(("127.0.0.1", free_port().unwrap())).await.unwrap();
     let config = new_config(format!("tls://localhost:{}", listener.local_addr().unwrap().port()), "a.{event_type}");
     let proxy = tokio::spawn(forward_with_extra_address(listener, server.port(), other.port()));
     let publisher = NatsPublisher::connect(config.with_ca_file(file(&server, "ca.pem", &authority.pem()))).unwrap();
