@@ -26,7 +26,7 @@ const NAME: &str = "bench";
 const PIPELINES: usize = 2;
 
 const DETAILS: &str = "\
-The relay deduplicates by event ID, which that baseline does not.
+The relay deduplicates by send key, which that baseline does not.
 With `appendfsync everysec`, the baseline is the relay with `wait_aof = false`.
 With its default settings, the relay raises the window to 120,000.";
 
