@@ -45,8 +45,9 @@ impl PubSub {
     /// # Errors
     /// See [`start`](Self::start).
     pub fn start_for_benchmarks() -> Result<Self> {
-        // The emulator leaks about 2 kB of direct memory per message. Once that is full, it closes connections.
-        Self::start_with(&["-Xms1g", "-Xmx1g", "-XX:MaxDirectMemorySize=4g"])
+        // The heap holds every message of a topic with retention. The emulator also leaks about 2 kB of direct memory
+        // per message. Once that is full, it closes connections.
+        Self::start_with(&["-Xms4g", "-Xmx4g", "-XX:MaxDirectMemorySize=4g"])
     }
 
     fn start_with(jvm_options: &[&str]) -> Result<Self> {
