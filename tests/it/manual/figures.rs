@@ -66,14 +66,15 @@ fn readme_compares_with_the_textbook_loop_by_the_published_results() {
     let everyday = |case, measure| ["textbook", "relay"].map(|name| median("everyday", case, name, measure));
     let [their_cpu, cpu] = everyday("rate_10", "backends_percent_of_a_core");
     let [their_latency, latency] = everyday("rate_10", "p50_ms");
-    let [their_rate, rate] = ["bare_loop", "relay"].map(|name| median("store", "", name, "events_per_second") / 1000.0);
+    let [plain, insert] =
+        ["plain", "insert"].map(|name| median("producers", "alone", name, "backend_cpu_us_per_event"));
     let blocked = |case, name| median("held-snapshot", case, name, "backends_percent_of_a_core");
     let [their_fresh, fresh] = ["textbook", "relay"].map(|case| blocked(case, "fresh"));
     let [their_aged, aged] = ["textbook", "relay"].map(|case| blocked(case, "aged"));
 
     let readme = page("../README.md");
     for expected in [
-        format!("drains {rate:.0},000 events/s. A simpler loop, which takes no locks, drains {their_rate:.0},000."),
+        format!("per transaction, µs | {plain:.0}, plus `NOTIFY` | {insert:.0} |"),
         format!("at 50 events/s | {their_fresh:.1} | {fresh:.1} |"),
         format!("#vacuum) | {their_aged:.0} | {aged:.1} |"),
         format!("% of a core | {their_cpu:.1} | {cpu:.1} |"),
