@@ -3,6 +3,7 @@ use std::collections::BTreeMap;
 use hyper::HeaderMap;
 use outbox_core::wire::Format;
 use outbox_core::{EventId, NewEvent, Payload, Receipt};
+use outbox_fixtures::tier::workload;
 use uuid::Uuid;
 
 use super::*;
@@ -89,7 +90,7 @@ fn failure(kind: ErrorKind) -> PublishError {
 /// any request.
 #[test]
 fn simulated_endpoint_applies_events_in_order_and_only_poison_events_are_blamed() {
-    for seed in 0..200 {
+    for seed in 0..workload(40, 200, 200) {
         let mut rng = fastrand::Rng::with_seed(seed);
         let settings = settings(rng.usize(200..5_000));
         let mut sizes = BatchSizes::new(rng.usize(1..40), TIMEOUT);

@@ -296,7 +296,7 @@ impl Publisher for Endpoint {
 
 #[tokio::test(start_paused = true)]
 async fn joining_relay_gets_its_part_of_a_few_busy_aggregates() {
-    for first_aggregate in [0, 100, 200, 300] {
+    for first_aggregate in [0, 100, 200, 300].into_iter().take(workload(1, 4, 4)) {
         let (store, received) =
             (MemoryStore::new(), Arc::new(Destination(MemoryPublisher::new().with_latency(300 * MILLI))));
         let joining = store.another_relay();
