@@ -71,14 +71,15 @@ async fn stays_ready(running: &Running, time: Duration) {
 /// A consumer's HTTP handler answers 500 while its database is down. With `responses = "handler"`, that status is not
 /// ambiguous, so the outage uses up the attempts of each order's first event.
 #[tokio::test(start_paused = true)]
-async fn handler_that_answers_500_for_eight_minutes_gets_all_events_in_order_by_default() {
+async fn handler_that_answers_500_for_nine_minutes_gets_all_events_in_order_by_default() {
     let store = MemoryStore::new();
     let publisher = Arc::new(endpoint().with_script(|_, _| failed()));
     insert(&store, (0..80).map(|n| n % 40));
     // Fewer idle polls make the test faster. All other settings are the defaults.
     let running = run(RouteConfig::new(ROUTE).with_poll_interval(5 * SECOND), &store, &publisher);
 
-    elapse(8 * 60 * SECOND).await;
+    // The backoff is random. The nine waits between ten attempts take at most 1 + 2 + … + 256 = 511 s.
+    elapse(9 * 60 * SECOND).await;
     assert_eq!(blocked_rows(&store), 40);
 
     publisher.set_script(|_, _| Scripted::Confirm);
