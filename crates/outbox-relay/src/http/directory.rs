@@ -108,14 +108,21 @@ impl Directory {
         self.configured_outboxes().iter().any(|configured| configured.is_same_as(outbox))
     }
 
+    /// Finds an outbox by its name, or else by that of its consumer, as `--outbox` does.
     pub(super) fn find(&self, name: &str) -> Option<Outbox> {
-        match self.tenants() {
-            Some(tenants) => {
-                let database = tenants.config(name)?;
-                Some(Outbox { name: name.to_owned(), kind: OutboxKind::Main, database })
-            }
-            None => self.configured_outboxes().iter().find(|outbox| outbox.name == name).cloned(),
+        if let Some(tenants) = self.tenants() {
+            let database = tenants.config(name)?;
+            return Some(Outbox { name: name.to_owned(), kind: OutboxKind::Main, database });
         }
+
+        let outboxes = self.configured_outboxes();
+        let by_name = outboxes.iter().find(|outbox| outbox.name == name);
+        by_name.or_else(|| outboxes.iter().find(|outbox| self.has_consumer_named(outbox, name))).cloned()
+    }
+
+    fn has_consumer_named(&self, outbox: &Outbox, name: &str) -> bool {
+        outbox.kind == OutboxKind::Consumer
+            && self.local_config(outbox).subject.consumer.as_ref().is_some_and(|consumer| consumer.name == name)
     }
 
     /// Returns the configured outboxes that are not queues.
@@ -301,6 +308,25 @@ mod tests {
         for (names, expected) in cases {
             assert_eq!(directory(names).default_outbox().map(|outbox| outbox.name.as_str()), expected, "{names}");
         }
+    }
+
+    #[test]
+    fn consumer_is_also_found_by_its_own_name() {
+        let outbox = |name: &str, kind| {
+            let database = PgConfig::new("postgres://localhost/app").with_schema(SchemaName::new(name).unwrap());
+            Outbox { name: name.to_owned(), kind, database }
+        };
+        let outboxes = vec![
+            outbox("consumer_orders", OutboxKind::Consumer),
+            outbox("consumer_billing", OutboxKind::Consumer),
+            outbox("orders", OutboxKind::Main),
+        ];
+        let directory = Directory::new(Deployment::Service { outboxes, health: None });
+        let found = |name| directory.find(name).map(|outbox| outbox.name);
+
+        assert_eq!(found("billing").as_deref(), Some("consumer_billing"));
+        assert_eq!(found("orders").as_deref(), Some("orders"), "an outbox's own name comes first");
+        assert_eq!(found("shipping"), None);
     }
 
     #[test]
