@@ -59,7 +59,7 @@ pub(super) fn source_without_consumer(path: &KeyPath, origin: &Origin) -> Invali
 
     let remedy = format!(
         "write `{replacement}`, and move the consumer's schema and routes too; \
-         see \"Moving from [source]\" in the upgrade guide"
+         see \"Moving from [source]\" in the changelog"
     );
     InvalidInput::new(&path.key, "`[source]` is replaced by `[[consumer]]`").at(origin).remedy(remedy)
 }

@@ -13,7 +13,8 @@ const WRONG_TOKEN: &str =
     "Authorization: missing or invalid; send `Authorization: Bearer <token>` with the admin token";
 const READ_ONLY: &str = "Authorization: this access is read-only; changes require an operator (admin.token)";
 const NO_TOKEN: &str = "admin.token: is not set, so the API and the console are closed; save the output of `openssl \
-                        rand -hex 32` as outbox.token beside outbox.toml, or set admin.token_file, and restart";
+                        rand -hex 32` as NAME.token beside the configuration file NAME.toml, or set admin.token_file, \
+                        and restart";
 
 /// The settings that decide whether a request is allowed.
 #[derive(Debug)]
