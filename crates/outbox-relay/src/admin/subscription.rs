@@ -6,6 +6,8 @@ use outbox_core::SourceReport;
 use serde::Serialize;
 use utoipa::ToSchema;
 
+use crate::problems::NOT_RECEIVING_YET;
+
 #[derive(Debug, Clone, Serialize, ToSchema)]
 pub(crate) struct Subscription {
     /// Names the consumer and the subscription.
@@ -41,6 +43,11 @@ impl Subscription {
             }
         }
         combined.into_values().collect()
+    }
+
+    /// Whether the report is from a replica's startup. The next one is seconds later, so it may be receiving by now.
+    pub(crate) fn is_starting(&self) -> bool {
+        self.problem.as_deref() == Some(NOT_RECEIVING_YET)
     }
 
     fn of_replica(report: SourceReport) -> Self {

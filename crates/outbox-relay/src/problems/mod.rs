@@ -27,3 +27,7 @@ pub(crate) use crate::telemetry::problem::Subject;
 #[cfg(feature = "admin")]
 pub(crate) use crate::telemetry::problem::{Advice, DEFAULT_ROUTE, ProblemJson};
 pub use crate::telemetry::problem::{Code, Problem, Scope, Severity};
+
+/// What a subscription reports until its first attempt to connect has ended.
+#[cfg(any(feature = "source", feature = "admin"))]
+pub(crate) const NOT_RECEIVING_YET: &str = "not receiving yet";

@@ -14,6 +14,7 @@ use tokio::sync::watch;
 use super::admission::Counts;
 use super::misfits::MappingProblems;
 use super::tracker::Proposal;
+use crate::problems::NOT_RECEIVING_YET;
 
 pub(crate) const FAILOVER_CAN_LOSE: &str = "a database failover can lose received events, because the standby is \
                                             asynchronous and this subscription cannot rewind; set \
@@ -60,7 +61,7 @@ impl SubscriptionHealth {
     /// Returns why no events are being received.
     pub(super) fn problem(&self) -> Option<String> {
         match &*self.state.lock() {
-            State::Starting => Some("not receiving yet".to_owned()),
+            State::Starting => Some(NOT_RECEIVING_YET.to_owned()),
             State::Receiving => None,
             State::Draining(reason) => Some((*reason).to_owned()),
             State::Failing(problem) => Some(problem.clone()),

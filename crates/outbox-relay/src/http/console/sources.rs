@@ -22,6 +22,7 @@ pub(super) fn subscription_state(subscription: &Subscription) -> Markup {
     let state = match subscription.state {
         SubscriptionState::Receiving => badge(Tone::Good, "Receiving"),
         SubscriptionState::StandingBy => badge(Tone::Warn, "Standing by"),
+        SubscriptionState::NotReceiving if subscription.is_starting() => return badge(Tone::Warn, "Starting"),
         SubscriptionState::NotReceiving => badge(Tone::Bad, "Not receiving"),
     };
 
@@ -50,5 +51,28 @@ pub(super) fn capture_state(problems: &[Problem]) -> Markup {
     match problems.iter().find(|problem| matches!(problem.code, Code::CaptureHalted | Code::CaptureStopped)) {
         Some(problem) => problems::cell(problem),
         None => badge(Tone::Good, "running"),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use outbox_core::SourceReport;
+
+    use super::*;
+    use crate::problems::NOT_RECEIVING_YET;
+
+    fn state_with(problem: &str) -> String {
+        let mut report = SourceReport::default();
+        report.problem = Some(problem.to_owned());
+        subscription_state(&Subscription::combine([report])[0]).into_string()
+    }
+
+    #[test]
+    fn starting_subscription_is_not_shown_as_a_failure() {
+        let starting = state_with(NOT_RECEIVING_YET);
+        assert!(starting.contains("Starting") && !starting.contains("receiving"), "{starting}");
+
+        let failing = state_with("connection refused");
+        assert!(failing.contains("Not receiving") && failing.contains("connection refused"), "{failing}");
     }
 }

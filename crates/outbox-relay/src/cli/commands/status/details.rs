@@ -62,6 +62,7 @@ fn add_subscriptions(fields: &mut Fields, status: &Status) {
         let state = match subscription.state {
             SubscriptionState::Receiving => "receiving",
             SubscriptionState::StandingBy => "standing by",
+            SubscriptionState::NotReceiving if subscription.is_starting() => "starting",
             SubscriptionState::NotReceiving => "not receiving",
         };
 
