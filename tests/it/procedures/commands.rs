@@ -99,3 +99,44 @@ async fn change_to_all_outboxes_fails_if_it_leaves_out_events_of_a_consumer_that
     }
     assert_eq!(db.number("SELECT count(*) FROM consumer_billing.all_events").await, 2);
 }
+
+#[tokio::test(flavor = "multi_thread")]
+async fn commands_say_that_they_leave_out_a_consumer_which_the_login_cannot_read() {
+    let db = Database::own().await;
+    let admin = RelayConfig::new(&db.url()).with("route.0.stdout", "{}");
+    db.psql(&call(&admin, "migrate roles").1);
+    db.psql("CREATE ROLE monitor LOGIN IN ROLE outbox_operator");
+    let config = admin.clone().with("database.url", &format!("postgres://monitor@{}/postgres", db.authority()));
+    let _relay = admin.start().await;
+    add_unconfigured_consumer(&db);
+
+    // The consumer may be another service's, so it is no problem of this one.
+    until_command("the relay is healthy", async || call(&config, "status --exit-code").0 == 0).await;
+    let remedy = "`outbox-relay migrate roles --outbox consumer_billing`";
+    expect(call(&config, "status"), 0, &["this login cannot check outbox `consumer_billing`", remedy]);
+    expect(call(&config, "status --output json"), 0, &[r#""consumers":[{"outbox":"consumer_billing","error":"#]);
+    expect(call(&config, "dead-letters list"), 0, &["leaves out consumer `billing`"]);
+    for list in ["events list", "dead-letters list --all-outboxes", "dead-letters list --all-outboxes --output json"] {
+        expect(call(&config, list), 0, &["leaves out consumer `billing`", remedy]);
+    }
+
+    db.psql(&call(&admin, "migrate roles --outbox consumer_billing").1);
+    db.psql("GRANT consumer_billing_operator TO monitor");
+    expect(call(&config, "status --exit-code"), 1, &["warning: dead_letters in consumer billing"]);
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn advice_to_migrate_a_consumer_that_is_not_in_the_file_works() {
+    let db = Database::shared("commands_unmigrated");
+    let config = RelayConfig::new(&db.url()).with("route.0.stdout", "{}");
+    add_unconfigured_consumer(&db);
+    db.psql(
+        "ALTER TABLE consumer_billing.relays DROP COLUMN condition, DROP COLUMN renewed_at;
+         DELETE FROM consumer_billing._sqlx_migrations WHERE version = 20261217000003",
+    );
+
+    let advice = "migrate up --outbox consumer_billing";
+    expect(call(&config, "status"), 0, &[&format!("`outbox-relay {advice}`")]);
+    expect(call(&config, advice), 0, &["1 migration applied"]);
+    assert!(!call(&config, "status").1.contains("migrate up"));
+}

@@ -294,7 +294,7 @@ fn sql_comment(text: &str) -> String {
 /// Fails if the main outbox is the only one.
 fn unless_only_main(discovered: Discovered) -> Result<Discovered, CommandError> {
     match &discovered.outboxes[..] {
-        [only] if matches!(only.kind, OutboxKind::Main) => {
+        [only] if matches!(only.kind, OutboxKind::Main) && discovered.denied.is_empty() => {
             Err(CommandError::Usage(format!("--all-outboxes: {NO_OTHER_OUTBOXES}")))
         }
         _ => Ok(discovered),

@@ -6,6 +6,7 @@
 //!
 //! The futures of the queries are large, so they are boxed to keep them off the stack.
 
+use outbox_pg::Role;
 use outbox_pg::queues::RecordedQueue;
 
 use crate::admin::{AdminError, ErrorCode};
@@ -17,6 +18,9 @@ use crate::outboxes::{Discovery, Listing};
 pub(super) struct Discovered {
     pub(super) outboxes: Vec<Outbox>,
     pub(super) invalid: Vec<InvalidTenant>,
+    /// The recorded consumers that this login may not read. They may be another service's, so that is no error, but a
+    /// command must say that it has left them out.
+    pub(super) denied: Vec<Outbox>,
     /// Why outboxes may be missing.
     pub(super) errors: Vec<String>,
     pub(super) warnings: Vec<String>,
@@ -41,6 +45,15 @@ pub(super) struct InvalidTenant {
     pub(super) problem: String,
 }
 
+/// Says why one of [`Discovered::denied`] is left out, and how to include it.
+pub(super) fn describe_denial(consumer: &Outbox) -> String {
+    consumer.complete_commands(&format!(
+        "this login may not read it; if it is yours, apply the SQL from `outbox-relay migrate roles`, and grant the \
+         login {}",
+        Role::Operator.hint(consumer.schema())
+    ))
+}
+
 /// Lists all outboxes of the service: its tenants, or else the configured outboxes followed by the recorded queues.
 pub(super) async fn all(settings: &Settings) -> Discovered {
     match &settings.tenant_discovery {
@@ -49,7 +62,7 @@ pub(super) async fn all(settings: &Settings) -> Discovered {
     }
 }
 
-/// Like [`all`], followed by the recorded consumers that this login may read. Any other is another service's.
+/// Like [`all`], followed by the recorded consumers that this login may read.
 pub(super) async fn all_readable(settings: &Settings) -> Discovered {
     let mut found = Box::pin(all(settings)).await;
     // A configuration with tenants cannot have consumers.
@@ -61,7 +74,9 @@ pub(super) async fn all_readable(settings: &Settings) -> Discovered {
         Ok(consumers) => {
             for consumer in consumers {
                 let counts = Box::pin(for_admin::admin_for_operator(&consumer).read_counts()).await;
-                if !counts.is_err_and(|error| error.code == ErrorCode::Denied) {
+                if counts.is_err_and(|error| error.code == ErrorCode::Denied) {
+                    found.denied.push(consumer);
+                } else {
                     found.outboxes.push(consumer);
                 }
             }

@@ -13,6 +13,7 @@ use futures_util::{StreamExt as _, stream};
 use serde::Serialize;
 
 use super::discover::Discovered;
+use super::print::notes::note_denied_consumers;
 use crate::admin::escape::one_line;
 use crate::admin::failure::CommandError;
 use crate::cli::settings::{Outbox, joined};
@@ -42,7 +43,8 @@ pub(super) async fn run_on_each_with<T, E>(
     call: impl AsyncFn(&Outbox) -> Result<T, CommandError>,
     mut on_result: impl FnMut(&OutboxResult<T>) -> Result<(), E>,
 ) -> Result<Results<T>, E> {
-    let Discovered { outboxes, invalid, errors, warnings } = discovered;
+    let Discovered { outboxes, invalid, denied, errors, warnings } = discovered;
+    note_denied_consumers(denied);
     for warning in warnings {
         tracing::warn!("{}", one_line(warning));
     }
@@ -51,7 +53,7 @@ pub(super) async fn run_on_each_with<T, E>(
     let refused = invalid.iter().map(|tenant| OutboxResult::new(&tenant.name, Err(tenant.problem.clone())));
     let calls = stream::iter(outboxes).map(async |outbox: &Outbox| {
         let result = Box::pin(call(outbox)).await;
-        OutboxResult::new(&outbox.name, result.map_err(|error| error.message()))
+        OutboxResult::new(&outbox.name, result.map_err(|error| outbox.complete_commands(&error.message())))
     });
     let mut finished = stream::iter(refused).chain(calls.buffer_unordered(CONCURRENCY));
 

@@ -13,6 +13,7 @@ use crate::admin::escape::one_line;
 use crate::admin::failure::CommandError;
 use crate::cli::bulk::change::os_user;
 use crate::cli::print::columns::Columns;
+use crate::cli::print::notes::note_denied_consumers;
 use crate::cli::print::output::{Output, print};
 use crate::cli::selection::Selection;
 use crate::cli::settings::Outbox;
@@ -37,7 +38,11 @@ pub(crate) enum GapsCommand {
 
 pub(crate) async fn run(selection: &Selection<'_>, command: GapsCommand, output: Output) -> Result<(), CommandError> {
     let outboxes = match command {
-        GapsCommand::List => selection.discover_readable().await.outboxes,
+        GapsCommand::List => {
+            let discovered = selection.discover_readable().await;
+            note_denied_consumers(&discovered.denied);
+            discovered.outboxes
+        }
         GapsCommand::Acknowledge { .. } => selection.known().to_vec(),
     };
     let mut consumers: Vec<&Outbox> =

@@ -12,9 +12,18 @@ use outbox_core::EventId;
 use super::output::Output;
 use super::program;
 use crate::admin::escape::one_line;
+use crate::cli::discover::describe_denial;
 use crate::cli::selection::Selection;
 use crate::cli::settings::{Outbox, for_admin};
 use crate::command_line::quoted;
+
+/// Names the consumers that this login may not read. JSON output gets this note too, because it does not list them.
+pub(crate) fn note_denied_consumers(denied: &[Outbox]) {
+    for consumer in denied {
+        let reason = program::add_flags_to_commands(&describe_denial(consumer));
+        note(&format!("this leaves out {}: {reason}", outbox_label(consumer)));
+    }
+}
 
 /// After a list, gives the same command for each other outbox.
 pub(crate) async fn note_outboxes_after_list(selection: &Selection<'_>, output: Output) {
@@ -27,6 +36,7 @@ pub(crate) async fn note_outboxes_after_list(selection: &Selection<'_>, output: 
         let command = command_for(outbox, &program::current_arguments());
         note(&format!("this list leaves out {}; see {command}", outbox_label(outbox)));
     }
+    note_denied_consumers(&discovered.denied);
 }
 
 /// After a deletion, says where copies may remain.
@@ -38,7 +48,7 @@ pub(crate) async fn note_copies_after_deletion(selection: &Selection<'_>, output
     let discovered = selection.discover_readable().await;
     let (recorded, others): (Vec<&Outbox>, Vec<&Outbox>) =
         discovered.others().iter().partition(|outbox| outbox.is_recorded_consumer());
-    for consumer in recorded {
+    for consumer in recorded.into_iter().chain(&discovered.denied) {
         note(&format!("{} may have its own copies; add --outbox {}", outbox_label(consumer), quoted(&consumer.name)));
     }
     if others.is_empty() {

@@ -58,6 +58,9 @@ async fn note_events_elsewhere(selection: &Selection<'_>, state: EventState, arg
             Err(_) => note_unreadable(outbox, arguments),
         }
     }
+    for consumer in &discovered.denied {
+        note_unreadable(consumer, arguments);
+    }
 }
 
 async fn count_events(outbox: &Outbox) -> Result<Status, AdminError> {

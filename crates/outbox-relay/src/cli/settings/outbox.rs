@@ -11,6 +11,7 @@ use outbox_pg::{PgConfig, SchemaName};
 use super::consumer_settings::{Consumer, SCHEMA_PREFIX};
 use super::{Database, DestinationSettings, History, RouteSettings};
 use crate::admin::failure::CommandError;
+use crate::command_line::with_outbox;
 use crate::pg_relay::destination::queue_route;
 
 /// The settings of one outbox: a service's own, a consumer's local queue, a destination's queue or a tenant.
@@ -39,6 +40,11 @@ impl Outbox {
             queues: Vec::new(),
             history: None,
         }
+    }
+
+    /// Adds `--outbox` to the commands that `text` quotes, if they would leave this outbox out without it.
+    pub(crate) fn complete_commands(&self, text: &str) -> String {
+        if self.is_recorded_consumer() { with_outbox(text, &self.name) } else { text.to_owned() }
     }
 
     /// The destinations of all routes, in configuration order.

@@ -1,14 +1,24 @@
 //! The first line of `status`, which names the most urgent problem.
 
 use crate::admin::escape::one_line;
+use crate::cli::each::name_outboxes;
 use crate::problems::groups::{Group, by_cause};
 use crate::problems::{Code, Problem, Severity};
 
 /// Returns the line for sorted `problems`. It leaves out their causes, which follow below it.
-pub(super) fn text(problems: &[Problem]) -> String {
+/// `unchecked` names the outboxes whose problems are unknown.
+pub(super) fn text(problems: &[Problem], unchecked: &[String]) -> String {
+    let mut line = summary(problems);
+    if !unchecked.is_empty() {
+        line += &format!("; this login cannot check {}", name_outboxes(unchecked));
+    }
+    one_line(&line) + "\n"
+}
+
+fn summary(problems: &[Problem]) -> String {
     let mut groups = by_cause(problems);
     groups.retain(|group| group.problem.code.severity() != Severity::Info);
-    let Some((worst, others)) = groups.split_first() else { return "healthy: no problems\n".to_owned() };
+    let Some((worst, others)) = groups.split_first() else { return "healthy: no problems".to_owned() };
 
     let state = if worst.problem.is_error() { "failing" } else { "warning" };
     let mut line = format!("{state}: {}", worst.problem.code.as_str());
@@ -18,8 +28,7 @@ pub(super) fn text(problems: &[Problem]) -> String {
     if !others.is_empty() {
         line += &format!(" (and {} more)", others.len());
     }
-
-    one_line(&line) + "\n"
+    line
 }
 
 /// Says which consumer, route or outboxes have the problem of `group`.

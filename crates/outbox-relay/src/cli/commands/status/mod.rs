@@ -75,7 +75,7 @@ async fn print_tenants(selection: &Selection<'_>, output: Output) -> Result<Opti
     table::sort_worst_first(&mut results.items);
 
     let problems = all_problems(&results);
-    let text = headline::text(&problems) + &table::text(&results.items, &problems);
+    let text = headline::text(&problems, &[]) + &table::text(&results.items, &problems);
     let results = with_errors_as_problems(results);
     print_report(output, &text, &json!(results))?;
 

@@ -12,6 +12,7 @@ use super::headline;
 use super::report::{self, Report, scoped_problems};
 use crate::admin::escape::one_line;
 use crate::admin::failure::CommandError;
+use crate::cli::discover::describe_denial;
 use crate::cli::each::OutboxResult;
 use crate::cli::selection::Selection;
 use crate::cli::settings::{Outbox, Settings, for_admin};
@@ -22,6 +23,8 @@ pub(super) struct Sections<'a> {
     first_outbox: &'a Outbox,
     first_report: Report,
     others: Vec<Section>,
+    /// The recorded consumers that this login may not read. They may be another service's, so they add no problem.
+    denied: Vec<Section>,
     /// The warning about events that wait for a recorded consumer without a relay.
     stranded_events: Option<Problem>,
     /// The problems of all sections, most urgent first.
@@ -67,7 +70,8 @@ impl<'a> Sections<'a> {
         problems.extend(stranded_events.clone());
 
         rules::sort(&mut problems);
-        Ok(Self { first_outbox, first_report, others, stranded_events, problems })
+        let denied = discovered.denied.into_iter().map(Section::of_denied).collect();
+        Ok(Self { first_outbox, first_report, others, denied, stranded_events, problems })
     }
 
     pub(super) fn most_urgent(&self) -> Option<Code> {
@@ -75,10 +79,11 @@ impl<'a> Sections<'a> {
     }
 
     pub(super) fn text(&self) -> String {
-        let mut text = headline::text(&self.problems);
+        let unchecked: Vec<String> = self.denied.iter().map(|section| section.outbox.name.clone()).collect();
+        let mut text = headline::text(&self.problems, &unchecked);
         text += &details::text(&self.first_report, self.first_outbox);
 
-        for section in &self.others {
+        for section in self.others.iter().chain(&self.denied) {
             text += &section.text();
         }
         if let Some(problem) = &self.stranded_events {
@@ -91,7 +96,7 @@ impl<'a> Sections<'a> {
         let mut json = Json { first: self.first_report, queues: Vec::new(), consumers: Vec::new() };
         json.first.status.problems = self.problems;
 
-        for Section { outbox, result } in self.others {
+        for Section { outbox, result } in self.others.into_iter().chain(self.denied) {
             if outbox.is_queue() {
                 json.queues.push(result);
             } else {
@@ -119,10 +124,14 @@ impl Section {
             Ok(report) if is_empty(&report) => return None,
             // A former queue needs no relay of its own. The relays that used to fill it report what is left in it.
             Ok(report) => Ok(without_problem(report, Code::NoRelay)),
-            Err(error) => Err(error.message()),
+            Err(error) => Err(outbox.complete_commands(&error.message())),
         };
 
         Some(Self { outbox: outbox.clone(), result: OutboxResult::new(&outbox.name, outcome) })
+    }
+
+    fn of_denied(outbox: Outbox) -> Self {
+        Self { result: OutboxResult::new(&outbox.name, Err(describe_denial(&outbox))), outbox }
     }
 
     fn problems(&self) -> Vec<Problem> {
