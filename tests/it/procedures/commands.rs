@@ -140,3 +140,33 @@ async fn advice_to_migrate_a_consumer_that_is_not_in_the_file_works() {
     expect(call(&config, advice), 0, &["1 migration applied"]);
     assert!(!call(&config, "status").1.contains("migrate up"));
 }
+
+#[tokio::test(flavor = "multi_thread")]
+async fn migrator_upgrades_every_outbox_and_leaves_the_shared_inbox_to_the_roles_script() {
+    let db = Database::own().await;
+    let mut admin = RelayConfig::new(&db.url()).with("route.0.stdout", "{}");
+    for (index, name) in ["billing", "shipping"].into_iter().enumerate() {
+        admin = admin
+            .with(&format!("consumer.{index}.name"), name)
+            .with(&format!("consumer.{index}.source.0.url"), &format!("nats://localhost?stream=EVENTS&consumer={name}"))
+            .with(&format!("consumer.{index}.route.0.url"), &format!("http://localhost/{name}#signing=none"));
+    }
+    expect(call(&admin, "migrate up"), 0, &[]);
+    let roles = call(&admin, "migrate roles").1;
+    db.psql(&roles);
+    db.psql(
+        "CREATE ROLE deploy LOGIN IN ROLE outbox_migrator; ALTER ROLE deploy SET role = outbox_migrator;
+         ALTER TABLE inbox.processed_events DROP COLUMN fingerprint;
+         ALTER TABLE consumer_shipping.relays DROP COLUMN condition, DROP COLUMN renewed_at;
+         DELETE FROM consumer_shipping._sqlx_migrations WHERE version = 20261217000003",
+    );
+    let deploy = admin.with("database.url", &format!("postgres://deploy@{}/postgres", db.authority()));
+
+    let pending = ["migrations are pending for inbox.processed_events", "`outbox-relay migrate roles`"];
+    expect(call(&deploy, "migrate up"), 0, &["schema consumer_shipping: 1 migration applied", pending[0], pending[1]]);
+    expect(call(&deploy, "migrate status"), 1, &pending);
+
+    db.psql(&roles);
+    expect(call(&deploy, "migrate status"), 0, &[]);
+    expect(call(&deploy, "migrate up"), 0, &["the inbox is up to date"]);
+}

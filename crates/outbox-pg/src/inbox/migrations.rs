@@ -102,17 +102,30 @@ impl ConsumerMigrations {
         Ok(tables)
     }
 
+    /// Names the tables that are missing or out of date, and the remedy. Returns `None` if there are none.
+    ///
+    /// # Errors
+    /// Returns the database error.
+    pub async fn describe_pending(&self, conn: &mut PgConnection) -> Result<Option<String>, StoreError> {
+        let pending = self.pending(conn).await?;
+        if pending.is_empty() {
+            return Ok(None);
+        }
+
+        Ok(Some(format!(
+            "migrations are pending for {}; run `outbox-relay migrate up` as their owner, or apply the SQL from \
+             `outbox-relay migrate roles`",
+            pending.join(", ")
+        )))
+    }
+
     /// Returns why this role cannot run the consumer, with the remedy: a migration is pending, or it lacks a privilege.
     ///
     /// # Errors
     /// Returns the database error.
     pub async fn problem(&self, conn: &mut PgConnection) -> Result<Option<String>, StoreError> {
-        let pending = self.pending(conn).await?;
-        if !pending.is_empty() {
-            return Ok(Some(format!(
-                "migrations are pending for {}; run `outbox-relay migrate up`",
-                pending.join(", ")
-            )));
+        if let Some(pending) = self.describe_pending(conn).await? {
+            return Ok(Some(pending));
         }
 
         let query = statement::query(include_str!("sql/migrations_denied.sql"))

@@ -191,7 +191,9 @@ async fn table_of_0_1_5_is_unusable_until_it_is_migrated() {
 
     let migrations = ConsumerMigrations::new(Inbox::default(), SchemaName::default());
     let problem = migrations.problem(&mut conn).await.unwrap().unwrap();
-    assert_eq!(problem, "migrations are pending for outbox.positions; run `outbox-relay migrate up`");
+    let expected = "migrations are pending for outbox.positions; run `outbox-relay migrate up` as their owner, or \
+                    apply the SQL from `outbox-relay migrate roles`";
+    assert_eq!(problem, expected);
 
     migrations.apply(&mut conn).await.unwrap();
     assert_eq!(migrations.problem(&mut conn).await.unwrap(), None);

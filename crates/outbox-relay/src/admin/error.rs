@@ -114,6 +114,13 @@ pub(crate) enum ErrorCode {
     Unavailable,
 }
 
+/// Whether the database refused a statement because the role lacks a privilege.
+pub(crate) fn is_denied(error: &(dyn Error + 'static)) -> bool {
+    let query = outbox_core::unstable::causes(error).find_map(|cause| cause.downcast_ref::<QueryError>());
+    let state = query.map_or_else(|| sqlstate(error), |query| sqlstate(query.driver_error()));
+    state.as_deref() == Some(INSUFFICIENT_PRIVILEGE)
+}
+
 /// Returns the SQLSTATE of the first server error among the causes.
 fn sqlstate<'e>(error: &'e (dyn Error + 'static)) -> Option<Cow<'e, str>> {
     outbox_core::unstable::causes(error)

@@ -48,6 +48,8 @@ pub(crate) use self::change::{Action, Change};
 pub(crate) use self::database::Limits;
 #[cfg(feature = "cli")]
 pub(crate) use self::database::scan;
+#[cfg(feature = "cli")]
+pub(crate) use self::error::is_denied;
 pub(crate) use self::error::{AdminError, ErrorCode};
 pub(crate) use self::filter::{ERROR_KINDS, Filter};
 #[cfg(feature = "cli")]

@@ -154,10 +154,10 @@ async fn migrate_outbox(outbox: &Outbox, args: &UpArgs) -> Result<Migrated, Comm
         // A recorded consumer is one that only the database knows of, and that `--outbox` has selected.
         OutboxKind::Consumer(_) | OutboxKind::RecordedConsumer => {
             let done_so_far = migrated.describe_with_schema(schema);
-            source::migrate_consumer_tables(outbox.pg()?)
+            let pending = source::migrate_consumer_tables(outbox.pg()?)
                 .await
                 .map_err(|error| after_partial_success(&done_so_far, error))?;
-            migrated.remarks.push(describe_consumer_tables(outbox).await?);
+            migrated.remarks.push(pending.unwrap_or_else(|| "the inbox is up to date".to_owned()));
         }
         // Setting up a queue takes its definition, which this configuration does not have for a recorded one.
         OutboxKind::RecordedQueue { .. } | OutboxKind::Main | OutboxKind::Tenant => {}
@@ -195,17 +195,6 @@ async fn switch_doorbell(admin: &mut AdminService, args: &UpArgs) -> Result<Opti
 
     let has_changed = admin.setup().change_trigger(change).await?;
     Ok(has_changed.then(|| description.to_owned()))
-}
-
-/// Says whether a consumer's own tables are up to date. They may not be even after migrating, which skips the tables
-/// for which the role lacks a privilege.
-async fn describe_consumer_tables(outbox: &Outbox) -> Result<String, CommandError> {
-    match source::describe_pending_migrations(outbox.pg()?).await? {
-        Some(pending) => {
-            Ok(format!("{pending}: run this as their owner, or apply the SQL from `outbox-relay migrate roles`"))
-        }
-        None => Ok("the inbox is up to date".to_owned()),
-    }
 }
 
 /// Runs `call` on every tenant. Text output gets a line for each as soon as it is done, while JSON output is one value
@@ -266,7 +255,7 @@ async fn ensure_up_to_date(outbox: &Outbox) -> Result<(), CommandError> {
     if matches!(outbox.kind, OutboxKind::Consumer(_) | OutboxKind::RecordedConsumer)
         && let Some(pending) = source::describe_pending_migrations(outbox.pg()?).await?
     {
-        return Err(out_of_date(&pending));
+        return Err(CommandError::Failed(pending));
     }
     Ok(())
 }

@@ -11,6 +11,7 @@ use outbox_pg::{PgConfig, SchemaName};
 use self::reloading::ReloadingSubscriber;
 use crate::admin::check::{Finding, Grade};
 use crate::admin::failure::{CommandError, with_causes};
+use crate::admin::is_denied;
 use crate::cli::settings::{Consumer, Outbox, RouteSettings, Settings, SubscriptionSettings};
 use crate::source::{FAILOVER_CAN_LOSE, SchemaAccess, Source, SourceConfig, derived_id};
 
@@ -73,21 +74,26 @@ pub(super) fn migrations(schema: &SchemaName) -> ConsumerMigrations {
     ConsumerMigrations::new(Inbox::default(), schema.clone())
 }
 
-pub(super) async fn migrate_consumer_tables(database: &PgConfig) -> Result<(), CommandError> {
+/// Migrates the consumer's own tables. If the role may not, describes the migrations that remain.
+///
+/// All consumers of a database share the inbox, so no migrator role owns it. The script of `migrate roles` upgrades it,
+/// but that needs every outbox to be migrated first. A missing privilege therefore must not stop `migrate up`.
+pub(super) async fn migrate_consumer_tables(database: &PgConfig) -> Result<Option<String>, CommandError> {
     let mut connection = database.connect().await.map_err(|error| CommandError::failed(&error))?;
-    migrations(&database.schema).apply(&mut connection).await.map_err(|error| CommandError::failed(&*error))
+    let Err(error) = migrations(&database.schema).apply(&mut connection).await else { return Ok(None) };
+
+    if is_denied(&*error)
+        && let Some(pending) = describe_pending_migrations(database).await?
+    {
+        return Ok(Some(pending));
+    }
+    Err(CommandError::failed(&*error))
 }
 
-/// Returns a phrase for messages that names the consumer's tables with pending migrations, or `None` if there are none.
+/// Names the consumer's tables with pending migrations, and the remedy. Returns `None` if there are none.
 pub(super) async fn describe_pending_migrations(database: &PgConfig) -> Result<Option<String>, CommandError> {
     let mut connection = database.connect().await.map_err(|error| CommandError::failed(&error))?;
-    let tables =
-        migrations(&database.schema).pending(&mut connection).await.map_err(|error| CommandError::failed(&error))?;
-
-    if tables.is_empty() {
-        return Ok(None);
-    }
-    Ok(Some(format!("migrations are pending for {}", tables.join(", "))))
+    migrations(&database.schema).describe_pending(&mut connection).await.map_err(|error| CommandError::failed(&error))
 }
 
 /// Inspects or creates what a subscriber of the consumer `outbox` needs at its broker, and closes the subscriber.
