@@ -55,11 +55,14 @@ impl AdminError {
         };
 
         // Only a bare `sqlx::Error` lacks advice. The errors that wrap one give their own, except for a migration that
-        // is denied.
+        // is denied in an existing schema.
+        let is_migration_in_schema = error
+            .downcast_ref::<MigrateError>()
+            .is_some_and(|error| !matches!(error, MigrateError::CreateSchema { .. }));
         let fix = if error.is::<sqlx::Error>() {
             fix_for_query(sqlstate.as_deref(), schema)
-        } else if error.is::<MigrateError>() && code == ErrorCode::Denied {
-            Some(grant_advice(Role::Migrator, schema, "this role"))
+        } else if is_migration_in_schema && code == ErrorCode::Denied {
+            Some(grant_advice(Role::Migrator, schema, "the role that `SELECT current_user` shows"))
         } else {
             None
         };

@@ -26,7 +26,11 @@ fn each_role_runs_its_commands_and_errors_name_the_missing_grant() {
     // The schema starts with an existing non-superuser owner, which must keep its access.
     let login = |role: &str| format!("{role}_of_{}", db.name);
     let owner = login("owner");
-    db.psql(&format!("CREATE ROLE {owner} LOGIN; GRANT CREATE ON DATABASE {} TO {owner}", db.name)).unwrap();
+    db.psql(&format!("CREATE ROLE {owner} LOGIN")).unwrap();
+    // A schema that does not exist has no migrator role yet.
+    let refusal = run_as(&owner, &["migrate", "up"]).stderr;
+    assert!(refusal.contains("grant CREATE on the database") && !refusal.contains("migrator"), "{refusal}");
+    db.psql(&format!("GRANT CREATE ON DATABASE {} TO {owner}", db.name)).unwrap();
     done(&owner, &["migrate", "up"]);
     let roles = done(&owner, &["migrate", "roles"]);
     for _ in 0..2 {
