@@ -136,7 +136,7 @@ async fn advice_to_migrate_a_consumer_that_is_not_in_the_file_works() {
     );
 
     let advice = "migrate up --outbox consumer_billing";
-    expect(call(&config, "status"), 0, &[&format!("`outbox-relay {advice}`")]);
+    expect(call(&config, "status"), 0, &["upgrade the consumer", &format!("`outbox-relay {advice}`")]);
     expect(call(&config, advice), 0, &["1 migration applied"]);
     assert!(!call(&config, "status").1.contains("migrate up"));
 }

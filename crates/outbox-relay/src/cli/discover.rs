@@ -48,8 +48,8 @@ pub(super) struct InvalidTenant {
 /// Says why one of [`Discovered::denied`] is left out, and how to include it.
 pub(super) fn describe_denial(consumer: &Outbox) -> String {
     consumer.complete_commands(&format!(
-        "this login may not read it; if it is yours, apply the SQL from `outbox-relay migrate roles`, and grant the \
-         login {}",
+        "this login may not read it; if it is yours, apply the SQL from `outbox-relay migrate roles` once the \
+         consumer runs this version, and grant the login {}",
         Role::Operator.hint(consumer.schema())
     ))
 }

@@ -19,6 +19,9 @@ use crate::cli::settings::{Outbox, Settings, for_admin};
 use crate::problems::{Code, Problem, rules};
 use crate::source::stranded;
 
+const CONSUMER_NOT_MIGRATED: &str = "its schema lacks migrations; upgrade the consumer, which migrates at startup, or \
+                                     run `outbox-relay migrate up` as the schema's owner";
+
 pub(super) struct Sections<'a> {
     first_outbox: &'a Outbox,
     first_report: Report,
@@ -158,12 +161,15 @@ impl Section {
 }
 
 async fn read_report(settings: &Settings, outbox: &Outbox) -> Result<Report, CommandError> {
+    if !outbox.is_recorded_consumer() {
+        return Box::pin(report::read(for_admin::admin_with_relay_login(outbox), settings, outbox)).await;
+    }
+
     // The relay's login needs no access to a consumer that it does not run.
-    let admin = if outbox.is_recorded_consumer() {
-        for_admin::admin_for_operator(outbox)
-    } else {
-        for_admin::admin_with_relay_login(outbox)
-    };
+    let mut admin = for_admin::admin_for_operator(outbox);
+    if !admin.setup().read_migrations().await?.is_current() {
+        return Err(CommandError::Failed(CONSUMER_NOT_MIGRATED.to_owned()));
+    }
     Box::pin(report::read(admin, settings, outbox)).await
 }
 
