@@ -162,6 +162,7 @@ async fn nats_stores_the_new_rows_of_an_adopted_table_after_a_restore() {
     let adopt = RelayConfig::new(&db.url()).call(&["adopt", "outbox_events", "--sql", "--delete-rows"]);
     assert!(String::from_utf8(adopt.stderr).unwrap().contains("Advance the sequence after each restore"));
     db.psql(&String::from_utf8(adopt.stdout).unwrap());
+    assert_eq!(db.psql("SELECT * FROM cutover_outbox_events.drain()"), "t|0");
     let backup = restored(&mut db);
     db.psql(FIVE_ROWS);
     assert_eq!(publish(&db.url(), &mut stream).await, 5);
