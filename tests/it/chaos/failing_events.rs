@@ -105,24 +105,25 @@ impl FailingEvents {
         let mut conn = PgConnection::connect(&self.database_url).await?;
         let blocked: Vec<(Uuid, bool, String, String)> = sqlx::query_as(BLOCKED).fetch_all(&mut conn).await?;
 
-        let mut rejected = Vec::new();
+        let mut to_correct = Vec::new();
         for (event, is_faulty, kind, error) in blocked {
             assert!(is_faulty, "the healthy event {event} is blocked as {kind}: {error}");
-            if kind == "rejected" {
-                rejected.push(event);
+            // On a slow machine, a large event can outlast three of the short leases. It then counts as a crash's cause.
+            if matches!(kind.as_str(), "rejected" | "crash") {
+                to_correct.push(event);
             } else {
                 self.state.lock().unwrap().fixed.insert(event);
             }
         }
-        if rejected.is_empty() {
+        if to_correct.is_empty() {
             return Ok(());
         }
 
-        sqlx::query(CORRECT).bind(&rejected).execute(&mut conn).await?;
-        self.state.lock().unwrap().corrected.extend(rejected);
+        sqlx::query(CORRECT).bind(&to_correct).execute(&mut conn).await?;
+        self.state.lock().unwrap().corrected.extend(&to_correct);
 
-        let arguments = ["blocked", "retry", "--kind", "rejected"];
-        let retry = RelayConfig::new(&self.database_url).command(&arguments, &std::env::temp_dir());
+        let mut retry = RelayConfig::new(&self.database_url).command(&["blocked", "retry"], &std::env::temp_dir());
+        retry.args(to_correct.iter().map(|event| format!("--event-id={event}")));
         let output = Command::from(retry).kill_on_drop(true).output().await?;
         if !output.status.success() {
             println!("`blocked retry` failed: {}", String::from_utf8_lossy(&output.stderr));
