@@ -62,6 +62,7 @@ impl AdminError {
         let fix = if error.is::<sqlx::Error>() {
             fix_for_query(sqlstate.as_deref(), schema)
         } else if is_migration_in_schema && code == ErrorCode::Denied {
+            // tidy: this text is printed, not executed
             Some(grant_advice(Role::Migrator, schema, "the role that `SELECT current_user` shows"))
         } else {
             None
