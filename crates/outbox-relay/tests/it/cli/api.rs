@@ -99,7 +99,7 @@ fn relay_without_a_token_serves_only_probes_and_metrics() {
     let (_running, address) = start_without_a_database(directory.path(), &[("OUTBOX__ROUTE__0__STDOUT", "{}")]);
 
     for path in ["/api/v1/status", "/api/v1/openapi.json", "/ui/", "/ui/dead-letters"] {
-        assert_responds(&address, path, "", 403, "outbox.token");
+        assert_responds(&address, path, "", 403, "as NAME.token beside the configuration file NAME.toml");
     }
     assert_responds(&address, "/livez", "", 200, "live");
     assert_responds(&address, "/readyz", "", 503, "routes");
