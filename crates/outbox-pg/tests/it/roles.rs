@@ -8,6 +8,7 @@ use outbox_pg::{Cancellation, EnqueueError, Outbox, Role, RoleNames, SchemaName,
 use sqlx::PgConnection;
 
 use crate::database::{Database, code, event, number, run};
+use crate::lane::wait_until;
 
 /// Opens a session as the given role. Roles are global to the server, so tests share them, and creating them must be
 /// idempotent.
@@ -261,4 +262,28 @@ async fn roles_can_call_functions_when_public_execute_is_revoked() {
     )
     .await
     .unwrap();
+}
+
+/// A read locks `events` and then `retries`, which is the opposite of the script's order.
+#[tokio::test]
+async fn ownership_changes_without_a_deadlock_beside_a_read() {
+    let database = Database::migrated("roles_beside_read");
+    let (mut admin, mut reader) = (database.connect().await, database.connect().await);
+    let mut observer = database.connect().await;
+    let is_waiting = "SELECT count(*) > 0 FROM pg_locks WHERE NOT granted AND relation = 'outbox.events'::regclass
+                         AND database = (SELECT oid FROM pg_database WHERE datname = current_database())";
+    run(&mut reader, "BEGIN; TABLE outbox.events").await.unwrap();
+
+    // A slow machine must not use up the attempts.
+    let script = migrate::roles_sql(&SchemaName::default()).replace("20..0", "2000..0");
+    let reading = async {
+        wait_until(&mut observer, is_waiting).await;
+        run(&mut reader, "TABLE outbox.retries; COMMIT").await
+    };
+    let (applied, read) = tokio::join!(run(&mut admin, &script), reading);
+
+    applied.unwrap();
+    read.unwrap();
+    let left = "SELECT count(*) FROM pg_tables WHERE schemaname = 'outbox' AND tableowner <> 'outbox_migrator'";
+    assert_eq!(number(&mut admin, left).await, 0);
 }

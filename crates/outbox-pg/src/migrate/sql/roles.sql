@@ -145,35 +145,48 @@ DECLARE
   migrator text := pg_catalog.current_setting('outbox.roles') || '_migrator';
   owned record;
 BEGIN
-  PERFORM pg_catalog.set_config('lock_timeout', '2s', true);
-  FOR owned IN
-    SELECT * FROM (
-      SELECT 'TABLE' AS kind, c.oid::regclass::text AS name, c.relowner AS owner
-        FROM pg_catalog.pg_class AS c JOIN pg_catalog.pg_namespace AS n ON n.oid = c.relnamespace
-       WHERE n.nspname = current_schema()
-         AND (c.relname IN ('events', 'retries', 'dead_letters', 'history', 'scheduled', 'buckets', 'relays',
-                            'config_in_force', 'audit', 'all_events', '_sqlx_migrations', 'capture_position',
-                            'two_phase_commit',
-                            'capture_copied', 'replay_order', 'history_mark')
-              OR c.oid IN (SELECT inhrelid FROM pg_catalog.pg_inherits WHERE inhparent = 'history'::regclass))
-      UNION ALL
-      SELECT 'FUNCTION', p.oid::regprocedure::text, p.proowner
-        FROM pg_catalog.pg_proc AS p JOIN pg_catalog.pg_namespace AS n ON n.oid = p.pronamespace
-       WHERE n.nspname = current_schema() AND p.proname IN ('enqueue', 'enqueue_jsonb', 'cancel', 'redrive', 'ring_doorbell', 'history_partitions', 'extend_history',
-                                                           'force_two_phase_commit', 'order_at_commit', 'mark_history',
-                                                           'history_between', 'renumber_moved', 'purge_history')
-      UNION ALL
-      SELECT 'DOMAIN', t.oid::regtype::text, t.typowner
-        FROM pg_catalog.pg_type AS t WHERE t.oid = pg_catalog.to_regtype('event_counter')
-    ) AS ours
-     WHERE owner <> (SELECT oid FROM pg_catalog.pg_roles WHERE rolname = migrator)
-     -- Producers wait from events on. Only the history comes later, because their commits take its locks last.
-     ORDER BY kind = 'TABLE' AND name LIKE 'history%', name = 'events'
-  LOOP
-    IF NOT (SELECT rolsuper FROM pg_catalog.pg_roles WHERE oid = owned.owner) THEN
-      EXECUTE pg_catalog.format('GRANT %I TO %s', migrator, owned.owner::regrole);
-    END IF;
-    EXECUTE pg_catalog.format('ALTER %s %s OWNER TO %I', owned.kind, owned.name, migrator);
+  -- Relays lock these tables in several orders, so a long wait for one, while holding others, ends in a deadlock. Each
+  -- attempt therefore releases its locks quickly. Only the last waits longer, for slow transactions and autovacuum.
+  FOR attempts_left IN REVERSE 20..0 LOOP
+    PERFORM pg_catalog.set_config('lock_timeout', CASE attempts_left WHEN 0 THEN '2s' ELSE '50ms' END, true);
+    BEGIN
+      FOR owned IN
+        SELECT * FROM (
+          SELECT 'TABLE' AS kind, c.oid::regclass::text AS name, c.relowner AS owner
+            FROM pg_catalog.pg_class AS c JOIN pg_catalog.pg_namespace AS n ON n.oid = c.relnamespace
+           WHERE n.nspname = current_schema()
+             AND (c.relname IN ('events', 'retries', 'dead_letters', 'history', 'scheduled', 'buckets', 'relays',
+                                'config_in_force', 'audit', 'all_events', '_sqlx_migrations', 'capture_position',
+                                'two_phase_commit', 'capture_copied', 'replay_order', 'history_mark')
+                  OR c.oid IN (SELECT inhrelid FROM pg_catalog.pg_inherits WHERE inhparent = 'history'::regclass))
+          UNION ALL
+          SELECT 'FUNCTION', p.oid::regprocedure::text, p.proowner
+            FROM pg_catalog.pg_proc AS p JOIN pg_catalog.pg_namespace AS n ON n.oid = p.pronamespace
+           WHERE n.nspname = current_schema()
+             AND p.proname IN ('enqueue', 'enqueue_jsonb', 'cancel', 'redrive', 'ring_doorbell', 'history_partitions',
+                               'extend_history', 'force_two_phase_commit', 'order_at_commit', 'mark_history',
+                               'history_between', 'renumber_moved', 'purge_history')
+          UNION ALL
+          SELECT 'DOMAIN', t.oid::regtype::text, t.typowner
+            FROM pg_catalog.pg_type AS t WHERE t.oid = pg_catalog.to_regtype('event_counter')
+        ) AS ours
+         WHERE owner <> (SELECT oid FROM pg_catalog.pg_roles WHERE rolname = migrator)
+         -- Producers wait from events on. Only the history comes later, because their commits take its locks last.
+         -- Every read needs both retries and events, so nothing comes between those two.
+         ORDER BY kind = 'TABLE' AND name LIKE 'history%', name = 'events', name = 'retries'
+      LOOP
+        IF NOT (SELECT rolsuper FROM pg_catalog.pg_roles WHERE oid = owned.owner) THEN
+          EXECUTE pg_catalog.format('GRANT %I TO %s', migrator, owned.owner::regrole);
+        END IF;
+        EXECUTE pg_catalog.format('ALTER %s %s OWNER TO %I', owned.kind, owned.name, migrator);
+      END LOOP;
+      RETURN;
+    EXCEPTION WHEN lock_not_available THEN
+      IF attempts_left = 0 THEN
+        RAISE;
+      END IF;
+    END;
+    PERFORM pg_catalog.pg_sleep(0.05);
   END LOOP;
 EXCEPTION WHEN insufficient_privilege OR lock_not_available OR deadlock_detected THEN
   RAISE WARNING '% can not migrate yet: %; run this again, as an administrator', migrator, SQLERRM;
