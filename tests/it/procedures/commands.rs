@@ -122,7 +122,11 @@ async fn commands_say_that_they_leave_out_a_consumer_which_the_login_cannot_read
 
     db.psql(&call(&admin, "migrate roles --outbox consumer_billing").1);
     db.psql("GRANT consumer_billing_operator TO monitor");
-    expect(call(&config, "status --exit-code"), 1, &["warning: dead_letters in consumer billing"]);
+    until_command("the dead letter is a warning", async || {
+        let (code, text) = call(&config, "status --exit-code");
+        code == 1 && text.contains("warning: dead_letters in consumer billing")
+    })
+    .await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -164,6 +168,7 @@ async fn migrator_upgrades_every_outbox_and_leaves_the_shared_inbox_to_the_roles
 
     let pending = ["migrations are pending for inbox.processed_events", "`outbox-relay migrate roles`"];
     expect(call(&deploy, "migrate up"), 0, &["schema consumer_shipping: 1 migration applied", pending[0], pending[1]]);
+    expect(call(&deploy, "migrate up --output json"), 0, &pending);
     expect(call(&deploy, "migrate status"), 1, &pending);
 
     db.psql(&roles);

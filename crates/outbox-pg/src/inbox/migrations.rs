@@ -87,10 +87,7 @@ impl ConsumerMigrations {
     }
 
     /// Returns the tables that are missing or out of date.
-    ///
-    /// # Errors
-    /// Returns the database error.
-    pub async fn pending(&self, conn: &mut PgConnection) -> Result<Vec<String>, StoreError> {
+    async fn pending(&self, conn: &mut PgConnection) -> Result<Vec<String>, StoreError> {
         let mut tables = Vec::new();
         for migration in &ALL {
             tables.extend(self.outdated_tables(conn, migration).await?);

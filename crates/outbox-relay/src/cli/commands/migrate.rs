@@ -157,7 +157,10 @@ async fn migrate_outbox(outbox: &Outbox, args: &UpArgs) -> Result<Migrated, Comm
             let pending = source::migrate_consumer_tables(outbox.pg()?)
                 .await
                 .map_err(|error| after_partial_success(&done_so_far, error))?;
-            migrated.remarks.push(pending.unwrap_or_else(|| "the inbox is up to date".to_owned()));
+            match pending {
+                Some(pending) => tracing::warn!(target: LOG_TARGET, "{pending}"),
+                None => migrated.remarks.push("the inbox is up to date".to_owned()),
+            }
         }
         // Setting up a queue takes its definition, which this configuration does not have for a recorded one.
         OutboxKind::RecordedQueue { .. } | OutboxKind::Main | OutboxKind::Tenant => {}
