@@ -5,7 +5,7 @@ use std::time::Duration;
 use outbox_consumer::{Consumer, Context, PgConfig};
 use outbox_fixtures::subscription::Subscription;
 
-use super::service::{Service, place, recipe, run, until_history};
+use super::service::{Service, login, place, recipe, run, until_history};
 use crate::fixtures::commands::{call, expect};
 use crate::fixtures::database::Database;
 use crate::fixtures::deadline::until;
@@ -61,7 +61,10 @@ async fn renamed_consumer_receives_nothing_until_its_former_events_are_handled_o
     db.psql("UPDATE inbox.replicas SET seen_at = seen_at - interval '1 day'");
     let renamed = service.config.clone().with("consumer.0.name", "invoicing");
     service.migrate(&renamed);
-    expect(call(&renamed, "status"), 0, &["intake_failing", REASON, REMEDY]);
+    for role in ["relay", "operator"] {
+        let config = renamed.clone().with("database.url", &login(db, role));
+        expect(call(&config, "status"), 0, &["intake_failing", REASON, REMEDY]);
+    }
 
     // `mail` has another subscription, so the stranded event does not stop it.
     let relay = renamed.start_with(&[]).await;
