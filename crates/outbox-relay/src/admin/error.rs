@@ -62,8 +62,11 @@ impl AdminError {
         let fix = if error.is::<sqlx::Error>() {
             fix_for_query(sqlstate.as_deref(), schema)
         } else if is_migration_in_schema && code == ErrorCode::Denied {
+            // The roles script is no remedy here, because it needs a migrated schema.
+            let migrator = Role::Migrator.hint(schema);
             // tidy: this text is printed, not executed
-            Some(grant_advice(Role::Migrator, schema, "the role that `SELECT current_user` shows"))
+            let grantee = "the role that `SELECT current_user` shows";
+            Some(format!("run this as the schema's owner, or grant {migrator} to {grantee}"))
         } else {
             None
         };
@@ -133,9 +136,11 @@ fn sqlstate<'e>(error: &'e (dyn Error + 'static)) -> Option<Cow<'e, str>> {
 
 fn fix_for_query(sqlstate: Option<&str>, schema: &SchemaName) -> Option<String> {
     let fix = match sqlstate? {
-        INSUFFICIENT_PRIVILEGE => {
-            grant_advice(Role::Operator, schema, "an operator's login, and use that as admin.database_url")
-        }
+        INSUFFICIENT_PRIVILEGE => format!(
+            "grant {} to an operator's login, and use that as admin.database_url (the SQL from \
+             `outbox-relay migrate roles` creates it; reapply it after an upgrade)",
+            Role::Operator.hint(schema)
+        ),
         UNDEFINED_TABLE | UNDEFINED_COLUMN | UNDEFINED_FUNCTION | INVALID_SCHEMA_NAME => {
             "run `outbox-relay migrate up`".to_owned()
         }
@@ -149,11 +154,4 @@ fn fix_for_query(sqlstate: Option<&str>, schema: &SchemaName) -> Option<String> 
 /// Rejects `field` with `message` unless the condition holds.
 pub(super) fn ensure(condition: bool, field: &'static str, message: &str) -> Result<()> {
     if condition { Ok(()) } else { Err(AdminError::invalid(field, message)) }
-}
-
-fn grant_advice(role: Role, schema: &SchemaName, grantee: &str) -> String {
-    let role = role.hint(schema);
-    format!(
-        "grant {role} to {grantee} (the SQL from `outbox-relay migrate roles` creates it; reapply it after an upgrade)"
-    )
 }

@@ -82,7 +82,7 @@ fn each_role_runs_its_commands_and_errors_name_the_missing_grant() {
                 discard,
             ],
             &["migrate", "up", "--no-doorbell"],
-            &["events", "the migrator role"],
+            &["events", "as the schema's owner", "the migrator role"],
         ),
         (
             "migrator",
