@@ -1,6 +1,6 @@
 //! The audit log.
 
-use maud::{Markup, html};
+use maud::{Html, html};
 use serde_json::{Map, Value};
 
 use super::format;
@@ -35,7 +35,7 @@ pub(super) async fn page(call: OutboxCall, params: Params) -> Reply {
     Ok(Page::new("Audit log", body).with_sidebar_counts_of(counts.as_ref()).auto_refresh())
 }
 
-fn list(entries: &[AuditEntry]) -> Markup {
+fn list(entries: &[AuditEntry]) -> Html {
     if entries.is_empty() {
         let hint = html! { p { "Changes made through the console, API or CLI appear here." } };
         return empty(Tone::Neutral, Icon::Clock, "No changes", hint);
@@ -44,7 +44,7 @@ fn list(entries: &[AuditEntry]) -> Markup {
     table(["Action", "Affected", "Actor", "Reason", "Time"], entries.iter().map(row))
 }
 
-fn row(entry: &AuditEntry) -> [Markup; 5] {
+fn row(entry: &AuditEntry) -> [Html; 5] {
     [
         html! {
             strong { (text(&entry.action)) }
@@ -61,7 +61,7 @@ fn row(entry: &AuditEntry) -> [Markup; 5] {
 }
 
 /// Lists the fields of a change's filter, which is recorded as a JSON object.
-fn conditions(filter: &str) -> Markup {
+fn conditions(filter: &str) -> Html {
     let fields: Map<String, Value> = serde_json::from_str(filter).unwrap_or_default();
     html! {
         @for (name, value) in fields {

@@ -23,7 +23,7 @@
 use std::sync::Arc;
 
 use axum::Extension;
-use maud::{Markup, html};
+use maud::{Html, html};
 
 use super::layout::{Page, Reply};
 use super::operations::{Operation, event_url};
@@ -211,7 +211,7 @@ fn requested_change(params: &Params, user: &User) -> Result<Change, Page> {
     })
 }
 
-fn nothing_to_change(operation: &Operation, params: &Params) -> Markup {
+fn nothing_to_change(operation: &Operation, params: &Params) -> Html {
     let body = html! {
         p { "No " (operation.state.as_str()) " event matches any more." }
         (back_button(operation, params))
@@ -226,7 +226,7 @@ fn confirmation_form(
     preview: &Preview,
     found: &EventList,
     audience: Option<&Audience>,
-) -> Markup {
+) -> Html {
     let confirmed = confirmed_params(operation, params, preview);
     let label = format!("{} {}", operation.verb, format::counted(&preview.count, "event"));
     let button_class = if operation.deletes() { "danger" } else { "primary" };
@@ -271,7 +271,7 @@ fn confirmed_params(operation: &Operation, params: &Params, preview: &Preview) -
     confirmed
 }
 
-fn selection_facts(operation: &Operation, selection: &Params) -> Markup {
+fn selection_facts(operation: &Operation, selection: &Params) -> Html {
     html! {
         dl.facts {
             dt { "State" }
@@ -288,7 +288,7 @@ fn selection_facts(operation: &Operation, selection: &Params) -> Markup {
 }
 
 /// Lists the events that the operator has checked, or the newest of those that a filter matches.
-fn affected_events(found: &EventList, count: &Count, params: &Params) -> Markup {
+fn affected_events(found: &EventList, count: &Count, params: &Params) -> Html {
     let limit = if params.get(SELECTED).is_some() { found.items.len() } else { EXAMPLE_EVENTS.min(found.items.len()) };
     let rows = found.items.iter().take(limit).map(|event| {
         [html! { (text(&event.summary.event_type)) (event_cells::id(event)) }, event_cells::aggregate(event)]
@@ -300,7 +300,7 @@ fn affected_events(found: &EventList, count: &Count, params: &Params) -> Markup 
     }
 }
 
-fn recipients(audience: &Audience) -> Markup {
+fn recipients(audience: &Audience) -> Html {
     let body = html! {
         strong { "Who gets them" }
         p { (text_with_code(&sentence(&audience.recipients()))) }
@@ -310,7 +310,7 @@ fn recipients(audience: &Audience) -> Markup {
     notice(Tone::Warn, body)
 }
 
-fn new_id_field(audience: &Audience) -> Markup {
+fn new_id_field(audience: &Audience) -> Html {
     html! {
         label {
             input type="checkbox" name="new_id" value="true";
@@ -321,7 +321,7 @@ fn new_id_field(audience: &Audience) -> Markup {
     }
 }
 
-fn back_button(operation: &Operation, params: &Params) -> Markup {
+fn back_button(operation: &Operation, params: &Params) -> Html {
     html! { a.button href=(operation.return_url(params)) { "Back" } }
 }
 
@@ -355,7 +355,7 @@ fn progress_page(operation: &Operation, params: &Params, progress: &Progress, er
     Page::new(operation.verb, body)
 }
 
-fn progress_bar(progress: &Progress) -> Markup {
+fn progress_bar(progress: &Progress) -> Html {
     match progress.total {
         Some(total) => html! { progress aria-label="Progress" max=(total) value=(progress.done) {} },
         None => html! { progress aria-label="Progress" {} },
@@ -400,7 +400,7 @@ pub(super) async fn result(params: Params) -> Reply {
     Ok(Page::new(operation.verb, body))
 }
 
-fn skipped_notice(skipped: u64, last_reason: &str) -> Markup {
+fn skipped_notice(skipped: u64, last_reason: &str) -> Html {
     let body = html! {
         strong { (event_count(skipped)) " skipped as invalid" }
         p { (text(last_reason)) }

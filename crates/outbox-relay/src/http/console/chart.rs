@@ -2,7 +2,7 @@
 //!
 //! The drawing is one unit wide for each sample interval and 100 units high. As always in SVG, y grows downwards.
 
-use maud::{Markup, html};
+use maud::{Html, html};
 
 use super::format;
 use super::samples::INTERVAL;
@@ -12,7 +12,7 @@ const MIN_STEPS: usize = 12;
 
 /// `values` are samples, oldest first; `None` leaves a gap. The vertical axis runs from zero to their peak. `unit`
 /// formats a value for display.
-pub(super) fn chart(title: &str, current: f64, values: &[Option<f64>], unit: fn(f64) -> String) -> Markup {
+pub(super) fn chart(title: &str, current: f64, values: &[Option<f64>], unit: fn(f64) -> String) -> Html {
     let Plot { steps, peak, paths, time_span } = Plot::of(values);
 
     html! {
@@ -43,7 +43,7 @@ pub(super) fn chart(title: &str, current: f64, values: &[Option<f64>], unit: fn(
 }
 
 /// Like [`chart`], but without axes and captions, so that it fits into a table cell.
-pub(super) fn sparkline(title: &str, values: &[Option<f64>], unit: fn(f64) -> String) -> Markup {
+pub(super) fn sparkline(title: &str, values: &[Option<f64>], unit: fn(f64) -> String) -> Html {
     let Plot { steps, peak, paths, time_span } = Plot::of(values);
     let label = format!("{title} over the last {time_span}, peak {}", unit(peak));
 

@@ -1,7 +1,7 @@
 //! Dead letters, grouped by reason and listed newest first.
 
 use axum::Extension;
-use maud::{Markup, html};
+use maud::{Html, html};
 use outbox_pg::events::State;
 
 use super::layout::{Page, Reply};
@@ -20,7 +20,7 @@ pub(super) async fn page(call: OutboxCall, Extension(user): Extension<User>, par
     Box::pin(list(call, user, params, &form)).await.map_err(|error| error.with_form_if_invalid(&form))
 }
 
-async fn list(call: OutboxCall, user: User, params: Params, filter_form: &Markup) -> Reply {
+async fn list(call: OutboxCall, user: User, params: Params, filter_form: &Html) -> Reply {
     let filter = params.to_filter()?;
     let query = params.with("state", "dead").to_query()?;
 
@@ -37,7 +37,7 @@ async fn list(call: OutboxCall, user: User, params: Params, filter_form: &Markup
     let noun = if params.is_filtered() { "matching event" } else { "event" };
     let subtitle = format!("{} could not be delivered.", format::counted(&reasons.total, noun));
     let has_matches = reasons.total.rows > 0;
-    let actions = if has_matches { operations::buttons(State::Dead, &filters, &user) } else { Markup::default() };
+    let actions = if has_matches { operations::buttons(State::Dead, &filters, &user) } else { Html::default() };
     let selection_form = operations::selection_form(State::Dead, &filters, &user);
 
     let body = html! {
@@ -54,7 +54,7 @@ async fn list(call: OutboxCall, user: User, params: Params, filter_form: &Markup
     Ok(Page::new("Dead letters", body).with_sidebar_counts_of(counts.as_ref()).auto_refresh())
 }
 
-fn blocked_notice(filters: &Params) -> Markup {
+fn blocked_notice(filters: &Params) -> Html {
     let body = html! {
         strong { "Some failed events are blocked" }
         p {
@@ -65,7 +65,7 @@ fn blocked_notice(filters: &Params) -> Markup {
     notice(Tone::Bad, body)
 }
 
-fn reasons_card(reasons: &Reasons, filters: &Params) -> Markup {
+fn reasons_card(reasons: &Reasons, filters: &Params) -> Html {
     let rows = reasons.items.iter().take(MAX_REASONS).map(|reason| {
         let url = filters.with("kind", &reason.kind).with("error_pattern", &reason.error).url("dead-letters");
         let count = Count { rows: reason.events, exact: reasons.total.exact };
@@ -85,7 +85,7 @@ fn reasons_card(reasons: &Reasons, filters: &Params) -> Markup {
     card("Most frequent reasons", note, table(["Error", "Kind", "Events", "Latest"], rows))
 }
 
-fn no_dead_letters() -> Markup {
+fn no_dead_letters() -> Html {
     let hint = html! { p { "A failed event appears here if it is skipped, or does not block its aggregate." } };
     html! { .card { (empty(Tone::Good, Icon::Check, "No dead letters", hint)) } }
 }

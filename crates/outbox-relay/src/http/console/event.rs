@@ -6,7 +6,7 @@
 //! An event's `waiting` field says why it has not been delivered, and is `None` once it is published.
 
 use axum::Extension;
-use maud::{Markup, html};
+use maud::{Html, html};
 use outbox_core::EventId;
 use outbox_pg::events::State;
 
@@ -147,7 +147,7 @@ fn no_result_page(title: &'static str, id: EventId, error: ApiError) -> Page {
 }
 
 /// Says that the event was delivered, or why it waits and what to do.
-fn diagnosis(event: &Event) -> Markup {
+fn diagnosis(event: &Event) -> Html {
     let Some(waiting) = &event.waiting else {
         let title = if event.is_handled { "Handled" } else { "Delivered" };
         let recipient = if event.is_handled { "handler" } else { "broker" };
@@ -180,7 +180,7 @@ fn diagnosis(event: &Event) -> Markup {
     notice(severity, body)
 }
 
-fn facts(event: &Event) -> Markup {
+fn facts(event: &Event) -> Html {
     let if_unrouted = "None";
     html! {
         dl.facts {
@@ -224,7 +224,7 @@ fn facts(event: &Event) -> Markup {
 }
 
 /// The payload and the headers.
-fn content(found: &EventDetail, show_command: &str) -> Markup {
+fn content(found: &EventDetail, show_command: &str) -> Html {
     html! {
         @if found.truncated {
             (notice(Tone::Info, html! { p { "Truncated. For the full content, run " (text_with_code(show_command)) } }))
@@ -236,7 +236,7 @@ fn content(found: &EventDetail, show_command: &str) -> Markup {
     }
 }
 
-fn payload_card(found: &EventDetail) -> Markup {
+fn payload_card(found: &EventDetail) -> Html {
     let base64 = found.payload_base64.as_deref();
     // A message that a consumer could not decode is stored as bytes, but is shown as text if it is text.
     let (encoding, payload) = if let Some(body) = undecodable_text(&found.event.summary.event_type, base64) {
@@ -254,11 +254,11 @@ fn payload_card(found: &EventDetail) -> Markup {
     card("Payload", note, preformatted(&payload))
 }
 
-fn preformatted(content: &str) -> Markup {
+fn preformatted(content: &str) -> Html {
     html! { pre tabindex="0" { (content) } }
 }
 
-fn timeline(found: &EventDetail) -> Markup {
+fn timeline(found: &EventDetail) -> Html {
     let timeline = &found.timeline;
 
     // An incomplete timeline has the events after a pending event, but may lack pending ones before it.
@@ -292,7 +292,7 @@ fn timeline(found: &EventDetail) -> Markup {
 }
 
 /// `shown` is the event that the page is about.
-fn timeline_item(event: &Event, shown: &Event) -> Markup {
+fn timeline_item(event: &Event, shown: &Event) -> Html {
     let is_shown = event.location == shown.location;
     let status = event.waiting.as_ref().map_or(outcome(event), |waiting| waiting.title);
     let timestamp = event.due_at.as_ref().unwrap_or(&event.changed_at);

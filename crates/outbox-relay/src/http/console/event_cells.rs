@@ -1,6 +1,6 @@
 //! The links and table cells that describe one event, wherever it is listed.
 
-use maud::{Markup, html};
+use maud::{Html, html};
 use outbox_pg::events::State;
 
 use super::format;
@@ -22,12 +22,12 @@ pub(super) fn url(event: &Event) -> String {
 }
 
 /// The event's type, as a link to its page.
-pub(super) fn link(event: &Event) -> Markup {
+pub(super) fn link(event: &Event) -> Html {
     html! { a href=(url(event)) { (text(&event.summary.event_type)) } }
 }
 
 /// The event's short ID, with the whole ID as its tooltip.
-pub(super) fn id(event: &Event) -> Markup {
+pub(super) fn id(event: &Event) -> Html {
     let id = event.summary.event_id.to_string();
     html! { small { code title=(id) { "…" (short_id(&id)) } } }
 }
@@ -36,7 +36,7 @@ pub(super) fn short_id(id: &str) -> &str {
     &id[id.len() - SHORT_ID_CHARS..]
 }
 
-pub(super) fn aggregate(event: &Event) -> Markup {
+pub(super) fn aggregate(event: &Event) -> Html {
     html! {
         (text(&event.summary.aggregate_id))
         small { (text(&event.summary.aggregate_type)) }
@@ -44,7 +44,7 @@ pub(super) fn aggregate(event: &Event) -> Markup {
 }
 
 /// Says why an event waits. An outage gives every row the same error, so that of the previous row is not repeated.
-pub(super) fn delivery(event: &Event, previous_error: Option<&str>) -> Markup {
+pub(super) fn delivery(event: &Event, previous_error: Option<&str>) -> Html {
     let Some(waiting) = &event.waiting else { return html! { (outcome(event)) } };
     let due_at = match event.state {
         State::Scheduled | State::Retrying | State::Blocked => event.due_at.as_deref(),
@@ -65,14 +65,14 @@ pub(super) fn delivery(event: &Event, previous_error: Option<&str>) -> Markup {
 }
 
 /// A link to the event's route, or `placeholder` if it has none.
-pub(super) fn route_link(event: &Event, placeholder: &str) -> Markup {
+pub(super) fn route_link(event: &Event, placeholder: &str) -> Html {
     match &event.route {
         Some(route) => html! { a href=(Params::of("route", route).url("route")) { (text(route)) } },
         None => html! { (placeholder) },
     }
 }
 
-pub(super) fn state_badge(event: &Event) -> Markup {
+pub(super) fn state_badge(event: &Event) -> Html {
     let label = if event.is_handled { "Handled" } else { event.state.as_str() };
     badge(tone(event.state), label)
 }

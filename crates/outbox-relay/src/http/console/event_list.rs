@@ -4,7 +4,7 @@
 //! as `events`. A search is *cut short* if it reaches its time limit. It can then be continued from its cursor, like a
 //! search that has filled a page.
 
-use maud::{Markup, html};
+use maud::{Html, html};
 
 use super::event_cells::{self, SHORT_ID_CHARS};
 use super::params::{FILTERS, Params, SELECTED, TYPED};
@@ -19,7 +19,7 @@ const LINK_FILTERS: [&str; 6] = ["event_id", "short_id", "unrouted", "kind", "er
 const READ_ONLY_FILTERS: [&str; 3] = ["unrouted", "error", "error_pattern"];
 
 /// One page of a search's results. With a `selection_form`, each row has a checkbox.
-pub(super) fn results(found: &EventList, params: &Params, page: &str, selection_form: Option<Markup>) -> Markup {
+pub(super) fn results(found: &EventList, params: &Params, page: &str, selection_form: Option<Html>) -> Html {
     let first = params.get("cursor").is_some().then(|| params.without("cursor").url(page));
     let next = found.next.as_ref().map(|cursor| params.with("cursor", cursor).url(page));
 
@@ -50,7 +50,7 @@ pub(super) enum Rows {
 }
 
 /// The table of events.
-pub(super) fn list(events: &[Event], kind: Rows) -> Markup {
+pub(super) fn list(events: &[Event], kind: Rows) -> Html {
     let mut rows = Vec::new();
     // A row does not repeat the error of the row above it.
     let mut previous_error = None;
@@ -69,7 +69,7 @@ pub(super) fn list(events: &[Event], kind: Rows) -> Markup {
     table(["Event", "Aggregate", "State", "Delivery", "Route", "Updated"], rows)
 }
 
-pub(super) fn filter_form(params: &Params, page: &str) -> Markup {
+pub(super) fn filter_form(params: &Params, page: &str) -> Html {
     let state = params.get("state");
     // The "Clear" link removes the filters, but stays on the tab of the current state.
     let unfiltered = state.map(|state| Params::of("state", state)).unwrap_or_default();
@@ -90,9 +90,9 @@ pub(super) fn filter_form(params: &Params, page: &str) -> Markup {
     }
 }
 
-fn filter_field(key: &str, label: &str, value: Option<&str>) -> Markup {
+fn filter_field(key: &str, label: &str, value: Option<&str>) -> Html {
     if value.is_none() && LINK_FILTERS.contains(&key) {
-        return Markup::default();
+        return Html::default();
     }
 
     let example = matches!(key, "since" | "before").then_some("1h30m or a date");
@@ -104,7 +104,7 @@ fn filter_field(key: &str, label: &str, value: Option<&str>) -> Markup {
     }
 }
 
-fn event_cell(event: &Event, kind: Rows) -> Markup {
+fn event_cell(event: &Event, kind: Rows) -> Html {
     let id = event.summary.event_id.to_string();
     html! {
         .selectable {
@@ -121,7 +121,7 @@ fn event_cell(event: &Event, kind: Rows) -> Markup {
     }
 }
 
-fn cut_short_notice(next: Option<&str>) -> Markup {
+fn cut_short_notice(next: Option<&str>) -> Html {
     let body = html! {
         p {
             "The search was cut short to limit database load. "
@@ -132,7 +132,7 @@ fn cut_short_notice(next: Option<&str>) -> Markup {
     notice(Tone::Info, body)
 }
 
-fn no_results(found: &EventList, params: &Params) -> Markup {
+fn no_results(found: &EventList, params: &Params) -> Html {
     let (title, hint) = if found.cut_short {
         ("No match so far", "Older events have not been searched yet.")
     } else if params.get("cursor").is_some() {

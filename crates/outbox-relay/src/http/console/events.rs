@@ -2,7 +2,7 @@
 
 use axum::Extension;
 use axum::response::Redirect;
-use maud::{Markup, html};
+use maud::{Html, html};
 use outbox_core::EventId;
 use outbox_pg::events::State;
 use outbox_pg::status::{Count, Status};
@@ -29,7 +29,7 @@ pub(super) async fn page(call: OutboxCall, Extension(user): Extension<User>, par
     Box::pin(list(call, user, params, &form)).await.map_err(|error| error.with_form_if_invalid(&form))
 }
 
-async fn list(call: OutboxCall, user: User, params: Params, filter_form: &Markup) -> Reply {
+async fn list(call: OutboxCall, user: User, params: Params, filter_form: &Html) -> Reply {
     let query = params.to_query()?;
 
     let mut admin = call.admin();
@@ -46,7 +46,7 @@ async fn list(call: OutboxCall, user: User, params: Params, filter_form: &Markup
     let filters = params.only_filters();
     let actions = match state {
         Some(state) if !found.items.is_empty() => operations::buttons(state, &filters, &user),
-        _ => Markup::default(),
+        _ => Html::default(),
     };
     let selection_form = state.and_then(|state| operations::selection_form(state, &filters, &user));
     let includes_history = matches!(state, None | Some(State::Published));
@@ -88,7 +88,7 @@ fn as_short_id(wanted: &str) -> Option<&str> {
     is_short_id.then_some(digits)
 }
 
-fn tabs(current: Option<State>, filters: &Params, counts: Option<&Status>) -> Markup {
+fn tabs(current: Option<State>, filters: &Params, counts: Option<&Status>) -> Html {
     // The counts cover all events, so a filtered list has none.
     let counts = if filters.is_filtered() { None } else { counts };
 
@@ -120,7 +120,7 @@ fn count_of(state: State, status: &Status) -> Option<Count> {
     }
 }
 
-fn no_history_notice() -> Markup {
+fn no_history_notice() -> Html {
     let body = html! {
         p {
             "No running relay keeps a history, so an event that is not listed may have been delivered. Set "

@@ -8,8 +8,8 @@ use std::time::Duration;
 
 use axum::Extension;
 use axum::http::StatusCode;
-use axum::response::{Html, IntoResponse, Redirect, Response};
-use maud::{DOCTYPE, Markup, html};
+use axum::response::{self, IntoResponse, Redirect, Response};
+use maud::{DOCTYPE, Html, html};
 use outbox_pg::status::Status;
 
 use super::navigation::{Counts, Navigation, brand};
@@ -31,7 +31,7 @@ pub(super) type Reply = Result<Page, Page>;
 #[derive(Debug, Clone)]
 pub(super) struct Page {
     title: &'static str,
-    body: Markup,
+    body: Html,
     status: StatusCode,
     /// Whether `console.js` periodically reloads the content.
     refreshes: bool,
@@ -42,13 +42,13 @@ pub(super) struct Page {
 }
 
 impl Page {
-    pub(super) const fn new(title: &'static str, body: Markup) -> Self {
+    pub(super) const fn new(title: &'static str, body: Html) -> Self {
         Self { title, body, status: StatusCode::OK, refreshes: false, counts: None, redirect: None }
     }
 
     /// Sends the browser to another page after a form, so that a reload does not submit the form again.
     pub(super) fn redirect(link: String) -> Self {
-        Self { redirect: Some(link), ..Self::new("", Markup::default()) }
+        Self { redirect: Some(link), ..Self::new("", Html::default()) }
     }
 
     /// Makes the browser reload the content periodically. Only for responses to GET.
@@ -74,7 +74,7 @@ impl Page {
     }
 
     /// Adds a form below an error in the request, so that the user can correct it there.
-    pub(super) fn with_form_if_invalid(self, form: &Markup) -> Self {
+    pub(super) fn with_form_if_invalid(self, form: &Html) -> Self {
         if self.status != StatusCode::BAD_REQUEST {
             return self;
         }
@@ -104,7 +104,7 @@ impl Page {
         })
     }
 
-    fn document(&self, body: &Markup) -> Response {
+    fn document(&self, body: &Html) -> Response {
         let document = html! {
             (DOCTYPE)
             html lang="en" {
@@ -119,7 +119,7 @@ impl Page {
                 body { (body) }
             }
         };
-        (self.status, Html(document.into_string())).into_response()
+        (self.status, response::Html(document.into_string())).into_response()
     }
 }
 
@@ -162,7 +162,7 @@ impl From<InvalidInput> for Page {
     }
 }
 
-fn privilege_hint() -> Markup {
+fn privilege_hint() -> Html {
     html! {
         p {
             "To keep the relay's own login restricted, give the console another in "

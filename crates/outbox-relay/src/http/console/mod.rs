@@ -5,7 +5,8 @@
 //!
 //! Every route in [`pages`] passes through `guard::authenticated`. Only those in [`public_routes`] do not.
 //!
-//! Templates escape every value, and nothing here uses `PreEscaped`. The content security policy is a second defence.
+//! Templates escape every value, and nothing here calls `from_already_escaped`. The content security policy is a second
+//! defence.
 
 mod audit;
 mod change;

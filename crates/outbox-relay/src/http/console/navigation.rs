@@ -3,7 +3,7 @@
 //! Their links depend on where the page is, which its [`Scope`] says. With a service or tenants, the pages about all
 //! outboxes are in the console's root, and those about one are in `outboxes/NAME/` below it.
 
-use maud::{Markup, html};
+use maud::{Html, html};
 use outbox_pg::status::Count;
 
 use super::session::User;
@@ -29,7 +29,7 @@ pub(super) struct Navigation<'a> {
 }
 
 impl Navigation<'_> {
-    pub(super) fn sidebar(&self, counts: Option<Counts>) -> Markup {
+    pub(super) fn sidebar(&self, counts: Option<Counts>) -> Html {
         html! {
             nav.sidebar aria-label="Sections" {
                 (brand())
@@ -43,7 +43,7 @@ impl Navigation<'_> {
         }
     }
 
-    pub(super) fn toolbar(&self) -> Markup {
+    pub(super) fn toolbar(&self) -> Html {
         html! {
             header.toolbar {
                 @if let Some(name) = &self.part { strong.outbox title="Outbox" { (text(name)) } }
@@ -57,7 +57,7 @@ impl Navigation<'_> {
     }
 
     /// Links to the page about all outboxes.
-    fn all_outboxes_link(&self) -> Markup {
+    fn all_outboxes_link(&self) -> Html {
         let label = match self.scope {
             Scope::Service | Scope::InService => "Service",
             _ => "All outboxes",
@@ -65,7 +65,7 @@ impl Navigation<'_> {
         nav_link(&format!("./{}", self.scope.root()), self.scope.covers_all_outboxes(), html! { (Icon::Grid) (label) })
     }
 
-    fn search_form(&self) -> Markup {
+    fn search_form(&self) -> Html {
         let (action, prompt) = match self.scope {
             Scope::List => ("./", "Find an outbox by name"),
             // A search from one outbox covers the whole service.
@@ -81,7 +81,7 @@ impl Navigation<'_> {
         }
     }
 
-    fn sign_out_form(&self) -> Markup {
+    fn sign_out_form(&self) -> Html {
         html! {
             @if let Some(name) = &self.user.name {
                 form method="post" action={ (self.scope.root()) "logout" } {
@@ -149,7 +149,7 @@ struct Section {
 
 impl Section {
     /// `key` is the digit that opens the section.
-    fn link(&self, key: usize, current_page: &str, counts: Option<Counts>) -> Markup {
+    fn link(&self, key: usize, current_page: &str, counts: Option<Counts>) -> Html {
         let is_current = self.page == current_page || self.subpages.contains(&current_page);
         let count = match self.page {
             "events" => counts.map(|counts| counts.pending),
@@ -164,7 +164,7 @@ impl Section {
     }
 }
 
-pub(super) fn brand() -> Markup {
+pub(super) fn brand() -> Html {
     html! {
         a.brand href="./" {
             img src="icon.svg" width="28" height="28" alt="";

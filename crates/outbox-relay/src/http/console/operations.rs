@@ -4,7 +4,7 @@
 //! A *selection* is the parameters that say which events to change: one event's ID, a filter, or nothing for all events
 //! in a state.
 
-use maud::{Markup, html};
+use maud::{Html, html};
 use outbox_pg::events::State;
 
 use super::layout::Page;
@@ -142,7 +142,7 @@ pub(super) fn event_url(event_id: &str) -> String {
 }
 
 /// Links to the operations that the user may apply to the selected events.
-pub(super) fn buttons(state: State, selection: &Params, user: &User) -> Markup {
+pub(super) fn buttons(state: State, selection: &Params, user: &User) -> Html {
     // The end of each label, as in "Redrive", "Redrive matching" or "Redrive all".
     let scope = if selection.get("event_id").is_some() {
         ""
@@ -164,7 +164,7 @@ pub(super) fn buttons(state: State, selection: &Params, user: &User) -> Markup {
 }
 
 /// The form that the rows' checkboxes belong to, or `None` if the user can apply no operation to them.
-pub(super) fn selection_form(state: State, filters: &Params, user: &User) -> Option<Markup> {
+pub(super) fn selection_form(state: State, filters: &Params, user: &User) -> Option<Html> {
     let operations = available(state, filters, user);
     if operations.is_empty() {
         return None;

@@ -3,7 +3,7 @@
 //! With several outboxes, the pages of each are in `outboxes/NAME/` below the console's root. That is the outbox's
 //! *base path*, and also the path of its overview.
 
-use maud::{Markup, html};
+use maud::{Html, html};
 use outbox_core::wire::{percent_decode, percent_encode};
 
 use super::layout::{Page, Reply};
@@ -68,7 +68,7 @@ pub(super) fn base_path_of(served: &Directory, outbox: &Outbox) -> Option<String
 }
 
 /// Renders one page of the matching outboxes. The parameter `after` is the number of rows to skip.
-fn search_results(all: &[OutboxStatus], params: &Params) -> Result<Markup, Page> {
+fn search_results(all: &[OutboxStatus], params: &Params) -> Result<Html, Page> {
     let search = params.get("q").unwrap_or_default().trim().to_lowercase();
     let after: usize = params.parse("after")?.unwrap_or(0);
 
@@ -89,7 +89,7 @@ fn search_results(all: &[OutboxStatus], params: &Params) -> Result<Markup, Page>
     })
 }
 
-fn list(outboxes: &[&OutboxStatus]) -> Markup {
+fn list(outboxes: &[&OutboxStatus]) -> Html {
     let mut rows = Vec::new();
     let mut previous_problem = None;
     for outbox in outboxes {
@@ -100,7 +100,7 @@ fn list(outboxes: &[&OutboxStatus]) -> Markup {
     table(["Outbox", "State", "Backlog", "Oldest", "Blocked", "Dead letters"], rows)
 }
 
-fn row(outbox: &OutboxStatus, previous_problem: Option<&Problem>) -> [Markup; 6] {
+fn row(outbox: &OutboxStatus, previous_problem: Option<&Problem>) -> [Html; 6] {
     let backlog = &outbox.backlog;
     [
         html! { a href=(base_path(&outbox.name)) { (text(&outbox.name)) } },
@@ -112,7 +112,7 @@ fn row(outbox: &OutboxStatus, previous_problem: Option<&Problem>) -> [Markup; 6]
     ]
 }
 
-fn state_cell(outbox: &OutboxStatus, previous_problem: Option<&Problem>) -> Markup {
+fn state_cell(outbox: &OutboxStatus, previous_problem: Option<&Problem>) -> Html {
     if let Some(problem) = outbox.problems.first() {
         // One failure can affect every outbox. If the previous row has the same cause, show only the problem's title.
         let is_repeated = previous_problem.is_some_and(|previous| previous.cause == problem.cause);
@@ -130,7 +130,7 @@ fn state_cell(outbox: &OutboxStatus, previous_problem: Option<&Problem>) -> Mark
 }
 
 /// Counting stops at a limit, so a count that has reached it is shown as a lower bound.
-fn count_cell(rows: u64) -> Markup {
+fn count_cell(rows: u64) -> Html {
     let count = Count { rows, exact: rows < outbox_pg::status::COUNT_LIMIT };
     html! { (format::count(&count)) }
 }

@@ -7,7 +7,7 @@ use std::collections::HashMap;
 use std::sync::Arc;
 
 use axum::Extension;
-use maud::{Markup, html};
+use maud::{Html, html};
 use outbox_core::Buckets;
 
 use super::chart::chart;
@@ -63,7 +63,7 @@ pub(crate) struct ChartData {
     pub(crate) samples: HashMap<String, Samples>,
 }
 
-fn subtitle(call: &OutboxCall, status: &Status) -> Markup {
+fn subtitle(call: &OutboxCall, status: &Status) -> Html {
     match call.directory().relay_of(&call.outbox) {
         Some(relay) => text(&format!("Schema {} · served by relay {}", status.schema, relay.health.name)),
         None => text(&format!("Schema {}", status.schema)),
@@ -71,7 +71,7 @@ fn subtitle(call: &OutboxCall, status: &Status) -> Markup {
 }
 
 /// Lists the problems of the outbox and of its queues.
-fn problem_list(directory: &Directory, status: &Status, queues: &[Snapshot]) -> Markup {
+fn problem_list(directory: &Directory, status: &Status, queues: &[Snapshot]) -> Html {
     let mut all = status.problems.clone();
     all.extend(problems_of_all(queues));
     rules::sort(&mut all);
@@ -90,7 +90,7 @@ fn problem_link(directory: &Directory, problem: &Problem) -> Option<String> {
     Some(format!("{ROOT}{}", outboxes::details_url_in(&queue.name, problem)))
 }
 
-fn counts_card(status: &Status) -> Markup {
+fn counts_card(status: &Status) -> Html {
     let Status { pending, scheduled, retrying, blocked, unrouted, dead_letters, .. } = status;
     html! {
         .card.counts {
@@ -105,7 +105,7 @@ fn counts_card(status: &Status) -> Markup {
 }
 
 /// A number, as a link to the events that it counts.
-fn tile(label: &str, value: &str, url: &str, tone: Option<Tone>) -> Markup {
+fn tile(label: &str, value: &str, url: &str, tone: Option<Tone>) -> Html {
     html! {
         a href=(url) class=[tone] {
             small { (label) }
@@ -119,7 +119,7 @@ fn unless_zero(count: &Count, tone: Tone) -> Option<Tone> {
     (count.rows > 0).then_some(tone)
 }
 
-fn charts(samples: &Samples, status: &Status, routes: &RouteList) -> Markup {
+fn charts(samples: &Samples, status: &Status, routes: &RouteList) -> Html {
     let recent = samples.recent();
     let throughput = recent.iter().map(|sample| sample.throughput).collect();
     let backlog = recent.iter().map(|sample| sample.backlog).collect();
@@ -137,13 +137,13 @@ fn charts(samples: &Samples, status: &Status, routes: &RouteList) -> Markup {
 
 /// Draws a chart whose last point is `current`. Samples are recorded less often than this page loads, so the last one
 /// may be stale, and would disagree with the other numbers on the page.
-fn gauge_chart(title: &str, mut values: Vec<Option<f64>>, current: f64, unit: fn(f64) -> String) -> Markup {
+fn gauge_chart(title: &str, mut values: Vec<Option<f64>>, current: f64, unit: fn(f64) -> String) -> Html {
     values.pop();
     values.push(Some(current));
     chart(title, current, &values, unit)
 }
 
-fn relays_card(owners: &[Owner]) -> Markup {
+fn relays_card(owners: &[Owner]) -> Html {
     let columns = ["Relay", "Route", "State", "Buckets", "Version", "Last heartbeat"];
     html! {
         #relays { (card("Relays", NO_NOTE, table(columns, owners.iter().filter_map(relay_row)))) }
@@ -151,7 +151,7 @@ fn relays_card(owners: &[Owner]) -> Markup {
 }
 
 /// Returns `None` for an entry that names no relay.
-fn relay_row(owner: &Owner) -> Option<[Markup; 6]> {
+fn relay_row(owner: &Owner) -> Option<[Html; 6]> {
     let relay = owner.relay.as_ref()?;
 
     let is_expired = owner.lease_left_seconds.is_none_or(|left| left <= 0.0);

@@ -4,7 +4,7 @@
 //! consumer. Its [`Standing`] is what is known about the event there.
 
 use axum::http::StatusCode;
-use maud::{Markup, html};
+use maud::{Html, html};
 use outbox_core::{EventId, rfc3339_micros};
 
 use super::event_cells;
@@ -59,7 +59,7 @@ impl Places {
     }
 
     /// A notice that sums up all places.
-    pub(super) fn delivery_summary(&self) -> Markup {
+    pub(super) fn delivery_summary(&self) -> Html {
         let mut worst = Tone::Info;
         let mut waiting = Vec::new();
         for place in &self.all {
@@ -98,7 +98,7 @@ impl Places {
     }
 
     /// A table with a row for each place. `root` is as for [`page`](Self::page).
-    pub(super) fn card(&self, root: &str) -> Markup {
+    pub(super) fn card(&self, root: &str) -> Html {
         let rows =
             self.all.iter().map(|place| [place_cell(place, self.id, root), state_cell(place), delivery_cell(place)]);
         card("Where it stands", "by the current routes", table(["Place", "State", "Delivery"], rows))
@@ -116,7 +116,7 @@ impl Places {
     }
 }
 
-fn place_cell(place: &Place, id: EventId, root: &str) -> Markup {
+fn place_cell(place: &Place, id: EventId, root: &str) -> Html {
     // Link to the event if the place holds it, to a new search if the search failed, and otherwise to the overview.
     let page = match &place.standing {
         Standing::Stored(event) => event_cells::url(event),
@@ -134,7 +134,7 @@ fn place_cell(place: &Place, id: EventId, root: &str) -> Markup {
     }
 }
 
-fn state_cell(place: &Place) -> Markup {
+fn state_cell(place: &Place) -> Html {
     match &place.standing {
         Standing::Stored(event) => event_cells::state_badge(event),
         Standing::Received { has_history: true, .. } => badge(Tone::Warn, "Received"),
@@ -150,7 +150,7 @@ fn state_cell(place: &Place) -> Markup {
     }
 }
 
-fn delivery_cell(place: &Place) -> Markup {
+fn delivery_cell(place: &Place) -> Html {
     match &place.standing {
         Standing::Stored(event) => event_cells::delivery(event, None),
         Standing::Received { at, has_history } => html! {

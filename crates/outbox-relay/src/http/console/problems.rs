@@ -3,7 +3,7 @@
 //! Each [`Incident`] is one notice: a sentence, and a link to the page that repairs it. The whole errors and the
 //! remedies, which have shell commands, are folded away.
 
-use maud::{Markup, html};
+use maud::{Html, html};
 use outbox_core::rfc3339_micros;
 
 use super::incidents::{self, Incident};
@@ -17,7 +17,7 @@ const MAX_PER_CODE: usize = 3;
 
 /// One notice per incident, or the text `healthy` if there is no problem. `problems` must be sorted, so that those with
 /// one code are adjacent. `link` returns the page that shows or repairs a problem.
-pub(super) fn list(problems: &[Problem], healthy: &str, link: impl Fn(&Problem) -> Option<String>) -> Markup {
+pub(super) fn list(problems: &[Problem], healthy: &str, link: impl Fn(&Problem) -> Option<String>) -> Html {
     let all = Incident::all(problems);
     if all.is_empty() {
         return notice(Tone::Good, html! { strong { (healthy) } });
@@ -35,7 +35,7 @@ pub(super) fn list(problems: &[Problem], healthy: &str, link: impl Fn(&Problem) 
     }
 }
 
-fn incident_notice(incident: &Incident, problems: &[Problem], link: Option<String>) -> Markup {
+fn incident_notice(incident: &Incident, problems: &[Problem], link: Option<String>) -> Html {
     let first = incident.problem();
 
     let body = html! {
@@ -86,7 +86,7 @@ const fn link_label(code: Code) -> &'static str {
     }
 }
 
-fn cause_and_remedy(group: &Group) -> Markup {
+fn cause_and_remedy(group: &Group) -> Html {
     let problem = &group.problem;
     html! {
         p {
@@ -99,12 +99,12 @@ fn cause_and_remedy(group: &Group) -> Markup {
 }
 
 /// A table cell for the state of something that has this problem.
-pub(super) fn cell(problem: &Problem) -> Markup {
+pub(super) fn cell(problem: &Problem) -> Html {
     html! { (label(problem)) small { (text_with_code(&problem.cause)) } }
 }
 
 /// A badge with the problem's title. Unlike [`cell`], it omits the cause.
-pub(super) fn label(problem: &Problem) -> Markup {
+pub(super) fn label(problem: &Problem) -> Html {
     badge(tone(problem.code), problem.title())
 }
 

@@ -4,7 +4,7 @@
 
 use axum::Extension;
 use axum::http::StatusCode;
-use maud::{Markup, html};
+use maud::{Html, html};
 use outbox_pg::events::State;
 
 use super::event_list::{self, Rows};
@@ -104,7 +104,7 @@ impl Failures {
         Ok(Self { events, caveat })
     }
 
-    fn card(&self) -> Markup {
+    fn card(&self) -> Html {
         let body = if self.events.is_empty() {
             // An operator may expect failures here while the destination is down, but its events only wait.
             empty(Tone::Neutral, Icon::Check, "No failed events", "An outage fails no events. They wait.")
@@ -121,14 +121,14 @@ const fn is_active(route: &Route) -> bool {
     route.filter.is_some()
 }
 
-fn actions(route: &Route, user: &User) -> Markup {
+fn actions(route: &Route, user: &User) -> Html {
     html! {
         @if is_active(route) { a.button href=(Params::of("route", &route.name).url("events")) { "Events" } }
         @if user.can_write() { (routes::pause_button(route)) }
     }
 }
 
-fn facts(route: &Route) -> Markup {
+fn facts(route: &Route) -> Html {
     let backlog_url = Params::of("route", &route.name).with("state", "pending").url("events");
     let ordering = match route.ordered {
         Some(true) => "Per aggregate",
@@ -172,7 +172,7 @@ fn facts(route: &Route) -> Markup {
     }
 }
 
-fn fan_out_card(route: &Route) -> Markup {
+fn fan_out_card(route: &Route) -> Html {
     let rows = route.fan_out.iter().map(|destination| {
         [
             text(&destination.name),
@@ -184,7 +184,7 @@ fn fan_out_card(route: &Route) -> Markup {
 }
 
 /// Each relay limits the topics in its report to 10.
-fn paused_topics_card(route: &Route) -> Markup {
+fn paused_topics_card(route: &Route) -> Html {
     let rows = route.paused_topics.iter().map(|topic| [text_with_code(topic)]);
     card("Paused topics", "up to 10 per relay", table(["Topic"], rows))
 }

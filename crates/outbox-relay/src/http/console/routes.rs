@@ -4,7 +4,7 @@
 
 use axum::Extension;
 use axum::response::Redirect;
-use maud::{Markup, html};
+use maud::{Html, html};
 use outbox_pg::events::State;
 
 use super::layout::{Page, Reply};
@@ -119,7 +119,7 @@ fn requested_change(params: &Params, user: &User) -> Result<RouteChange, Page> {
 }
 
 /// The table of all routes.
-pub(super) fn list(routes: &RouteList, user: &User) -> Markup {
+pub(super) fn list(routes: &RouteList, user: &User) -> Html {
     if routes.items.is_empty() {
         let hint = html! { p { "Routes appear when the first relay joins." } };
         return empty(Tone::Neutral, Icon::Fork, "No routes yet", hint);
@@ -128,7 +128,7 @@ pub(super) fn list(routes: &RouteList, user: &User) -> Markup {
     table(["Route", "State", "Rate", "Backlog", "Relays", ""], routes.items.iter().map(|route| row(route, user)))
 }
 
-fn row(route: &Route, user: &User) -> [Markup; 6] {
+fn row(route: &Route, user: &User) -> [Html; 6] {
     [
         html! {
             a href=(Params::of("route", &route.name).url("route")) { (text(&route.name)) }
@@ -146,7 +146,7 @@ fn row(route: &Route, user: &User) -> [Markup; 6] {
 }
 
 /// Lists the types of pending events that match no route, each with a button to discard them.
-fn unrouted_card(routes: &RouteList, user: &User) -> Markup {
+fn unrouted_card(routes: &RouteList, user: &User) -> Html {
     let rows = routes.unrouted_types.iter().map(|group| {
         let selection = Params::of("unrouted", true)
             .with("aggregate_type", &group.aggregate_type)
@@ -165,12 +165,12 @@ fn unrouted_card(routes: &RouteList, user: &User) -> Markup {
 }
 
 /// Says which events a route matches.
-pub(super) fn filter_cell(route: &Route) -> Markup {
+pub(super) fn filter_cell(route: &Route) -> Html {
     text(route.filter.as_deref().unwrap_or("not in the active configuration"))
 }
 
 /// Shows a route's pause and its problem, or else that it works.
-pub(super) fn state_cell(route: &Route) -> Markup {
+pub(super) fn state_cell(route: &Route) -> Html {
     if route.pause.is_none() && route.problem.is_none() {
         let any_is_queueing = route.fan_out.iter().any(is_queueing);
         return if any_is_queueing { badge(Tone::Warn, "Queueing") } else { badge(Tone::Good, "Delivering") };
@@ -202,7 +202,7 @@ const fn tone(cause: Cause) -> Tone {
     }
 }
 
-fn destination_summary(destination: &Destination) -> Markup {
+fn destination_summary(destination: &Destination) -> Html {
     html! {
         small.destination {
             (text(&destination.name))
@@ -212,7 +212,7 @@ fn destination_summary(destination: &Destination) -> Markup {
     }
 }
 
-pub(super) fn destination_state(destination: &Destination) -> Markup {
+pub(super) fn destination_state(destination: &Destination) -> Html {
     let state = match (&destination.problem, destination.up) {
         (Some(problem), _) => problems::label(problem),
         (None, Some(true)) => badge(Tone::Good, "Up"),
@@ -226,7 +226,7 @@ pub(super) fn destination_state(destination: &Destination) -> Markup {
     }
 }
 
-pub(super) fn pause_button(route: &Route) -> Markup {
+pub(super) fn pause_button(route: &Route) -> Html {
     let (action, label) = if route.pause.is_some() { ("resume", "Resume") } else { ("pause", "Pause") };
     let url = Params::of("route", &route.name).with("action", action).url("route-change");
     html! { a.button href=(url) { (label) } }

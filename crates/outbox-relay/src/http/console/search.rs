@@ -1,6 +1,6 @@
 //! The console's search across a whole service. A service has several outboxes.
 
-use maud::{Markup, html};
+use maud::{Html, html};
 use outbox_core::EventId;
 
 use super::layout::{Page, Reply};
@@ -65,7 +65,7 @@ pub(super) async fn events(call: AllOutboxesCall, params: Params) -> Reply {
     Ok(Page::new("Search", body).auto_refresh())
 }
 
-fn outbox_card(name: &str, base_path: &str, found: &EventList, params: &Params) -> Markup {
+fn outbox_card(name: &str, base_path: &str, found: &EventList, params: &Params) -> Html {
     let note = html! {
         @if found.next.is_some() {
             "There may be more · "
@@ -88,7 +88,7 @@ fn outbox_card(name: &str, base_path: &str, found: &EventList, params: &Params) 
     card(name, note, body)
 }
 
-fn row(base_path: &str, event: &Event) -> [Markup; 5] {
+fn row(base_path: &str, event: &Event) -> [Html; 5] {
     [
         html! {
             a href={ (base_path) (event_cells::url(event)) } { (text(&event.summary.event_type)) }
@@ -101,6 +101,6 @@ fn row(base_path: &str, event: &Event) -> [Markup; 5] {
     ]
 }
 
-fn failure_notice(name: &str, error: &AdminError) -> Markup {
+fn failure_notice(name: &str, error: &AdminError) -> Html {
     notice(Tone::Warn, html! { p { (text(name)) ": " (text_with_code(&error.to_string())) } })
 }

@@ -12,7 +12,7 @@
 use std::sync::Arc;
 
 use axum::Extension;
-use maud::{Markup, html};
+use maud::{Html, html};
 
 use super::chart::sparkline;
 use super::layout::{Page, Reply};
@@ -54,12 +54,12 @@ pub(super) async fn page(call: AllOutboxesCall, Extension(chart_data): Extension
 #[derive(Default)]
 struct Row {
     /// The name of the outbox, source, route or destination.
-    name: Markup,
-    state: Markup,
-    rate: Markup,
-    backlog: Markup,
-    oldest: Markup,
-    dead_letters: Markup,
+    name: Html,
+    state: Html,
+    rate: Html,
+    backlog: Html,
+    oldest: Html,
+    dead_letters: Html,
 }
 
 impl Row {
@@ -67,7 +67,7 @@ impl Row {
         Self { name: indent(self.name), ..self }
     }
 
-    fn cells(self) -> [Markup; 6] {
+    fn cells(self) -> [Html; 6] {
         [self.name, self.state, self.rate, self.backlog, self.oldest, self.dead_letters]
     }
 }
@@ -88,7 +88,7 @@ fn summary(directory: &Directory, snapshots: &[Snapshot]) -> String {
     }
 }
 
-fn problem_list(directory: &Directory, snapshots: &[Snapshot]) -> Markup {
+fn problem_list(directory: &Directory, snapshots: &[Snapshot]) -> Html {
     // The closure returns the link to a problem's details, in the pages of the outbox that has the problem.
     problems::list(&problems_of_all(snapshots), "Healthy: every part is working", |problem| {
         let outbox = directory.find(problem.scope.outbox.as_deref()?)?;
@@ -96,7 +96,7 @@ fn problem_list(directory: &Directory, snapshots: &[Snapshot]) -> Markup {
     })
 }
 
-fn section(title: &str, note: &str, rows: Vec<Row>) -> Markup {
+fn section(title: &str, note: &str, rows: Vec<Row>) -> Html {
     html! {
         @if !rows.is_empty() {
             .parts { (card(title, note, table(COLUMNS, rows.into_iter().map(Row::cells)))) }
@@ -156,18 +156,18 @@ fn outbox_row(directory: &Directory, chart_data: &ChartData, snapshot: &Snapshot
 }
 
 /// Draws the samples of an outbox, if it has any.
-fn throughput(directory: &Directory, chart_data: &ChartData, outbox: &Outbox) -> Markup {
+fn throughput(directory: &Directory, chart_data: &ChartData, outbox: &Outbox) -> Html {
     // A queue that is not configured may have the name of an outbox that is.
     let samples = match chart_data.samples.get(&outbox.name) {
         Some(samples) if directory.is_configured(outbox) => samples,
-        _ => return Markup::default(),
+        _ => return Html::default(),
     };
 
     let values: Vec<Option<f64>> = samples.recent().iter().map(|sample| sample.throughput).collect();
     sparkline("Throughput", &values, format::rate)
 }
 
-fn name_cell(directory: &Directory, snapshot: &Snapshot) -> Markup {
+fn name_cell(directory: &Directory, snapshot: &Snapshot) -> Html {
     let outbox = &snapshot.outbox;
     let kind = match outbox.kind {
         OutboxKind::Main => "Written by the application",
@@ -187,7 +187,7 @@ fn name_cell(directory: &Directory, snapshot: &Snapshot) -> Markup {
     }
 }
 
-fn state_cell(snapshot: &Snapshot) -> Markup {
+fn state_cell(snapshot: &Snapshot) -> Html {
     let problems = snapshot.problems();
     let Some(most_urgent) = problems.first() else { return badge(Tone::Good, "Running") };
 
@@ -197,7 +197,7 @@ fn state_cell(snapshot: &Snapshot) -> Markup {
 }
 
 /// A link to one of an outbox's pages, or only the label if the outbox has no pages.
-fn outbox_link(directory: &Directory, outbox: &Outbox, page: &str, label: &str) -> Markup {
+fn outbox_link(directory: &Directory, outbox: &Outbox, page: &str, label: &str) -> Html {
     let url = outboxes::base_path_of(directory, outbox).map(|path| path + page);
     linked(url, text(label))
 }
@@ -228,7 +228,7 @@ fn subscription_row(subscription: &Subscription) -> Row {
     Row { backlog: sources::subscription_lag(subscription), ..row }
 }
 
-fn source_row(description: &str, state: Markup) -> Row {
+fn source_row(description: &str, state: Html) -> Row {
     let name = html! { "Source" small { (text_with_code(description)) } };
     Row { name, state, ..Row::default() }
 }

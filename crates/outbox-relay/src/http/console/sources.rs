@@ -1,6 +1,6 @@
 //! Shows what fills an outbox from outside: subscriptions at a broker, and capture from the write-ahead log.
 
-use maud::{Markup, html};
+use maud::{Html, html};
 use outbox_pg::wal::CaptureStatus;
 
 use super::widgets::{NO_NOTE, Tone, badge, card, table, text, text_with_code};
@@ -8,7 +8,7 @@ use super::{format, problems};
 use crate::admin::subscription::{Subscription, SubscriptionState};
 use crate::problems::{Code, Problem};
 
-pub(super) fn subscriptions_card(subscriptions: &[Subscription]) -> Markup {
+pub(super) fn subscriptions_card(subscriptions: &[Subscription]) -> Html {
     let rows = subscriptions.iter().map(|subscription| {
         [text_with_code(&subscription.description), subscription_state(subscription), subscription_lag(subscription)]
     });
@@ -18,7 +18,7 @@ pub(super) fn subscriptions_card(subscriptions: &[Subscription]) -> Markup {
     }
 }
 
-pub(super) fn subscription_state(subscription: &Subscription) -> Markup {
+pub(super) fn subscription_state(subscription: &Subscription) -> Html {
     let state = match subscription.state {
         SubscriptionState::Receiving => badge(Tone::Good, "Receiving"),
         SubscriptionState::StandingBy => badge(Tone::Warn, "Standing by"),
@@ -32,12 +32,12 @@ pub(super) fn subscription_state(subscription: &Subscription) -> Markup {
     }
 }
 
-pub(super) fn subscription_lag(subscription: &Subscription) -> Markup {
+pub(super) fn subscription_lag(subscription: &Subscription) -> Html {
     text(&format::or_dash(subscription.lag, format::number))
 }
 
 /// `problems` are all those of the outbox.
-pub(super) fn capture_card(capture: &CaptureStatus, problems: &[Problem]) -> Markup {
+pub(super) fn capture_card(capture: &CaptureStatus, problems: &[Problem]) -> Html {
     let row = [
         html! { strong #capture { (text(capture.slot.as_deref().unwrap_or_default())) } },
         capture_state(problems),
@@ -47,7 +47,7 @@ pub(super) fn capture_card(capture: &CaptureStatus, problems: &[Problem]) -> Mar
     card("Capture", NO_NOTE, table(["Slot", "State", "Lag", "Retained WAL"], [row]))
 }
 
-pub(super) fn capture_state(problems: &[Problem]) -> Markup {
+pub(super) fn capture_state(problems: &[Problem]) -> Html {
     match problems.iter().find(|problem| matches!(problem.code, Code::CaptureHalted | Code::CaptureStopped)) {
         Some(problem) => problems::cell(problem),
         None => badge(Tone::Good, "running"),

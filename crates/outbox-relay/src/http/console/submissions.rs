@@ -67,13 +67,13 @@ impl Submissions {
 #[cfg(test)]
 mod tests {
     use futures_util::FutureExt as _;
-    use maud::Markup;
+    use maud::Html;
 
     use super::super::layout::Page;
     use super::*;
 
     fn page() -> Page {
-        Page::new("Test", Markup::default())
+        Page::new("Test", Html::default())
     }
 
     #[tokio::test]

@@ -5,7 +5,7 @@
 
 use std::time::SystemTime;
 
-use maud::{Markup, Render, html};
+use maud::{Html, Output, ToHtml, html};
 use outbox_core::parse_rfc3339;
 use outbox_pg::status::Count;
 
@@ -27,9 +27,9 @@ pub(super) enum Tone {
     Bad,
 }
 
-impl Render for Tone {
-    fn render_to(&self, buffer: &mut String) {
-        buffer.push_str(match self {
+impl ToHtml for Tone {
+    fn append_html_to(&self, output: &mut Output) {
+        output.push(match self {
             Self::Neutral => "neutral",
             Self::Good => "good",
             Self::Info => "info",
@@ -55,8 +55,8 @@ pub(super) enum Icon {
     Search,
 }
 
-impl Render for Icon {
-    fn render(&self) -> Markup {
+impl ToHtml for Icon {
+    fn append_html_to(&self, output: &mut Output) {
         // SVG path data, on a grid of 24 by 24.
         let path = match self {
             Self::Alert => "M12 3 2 20h20zM12 10v4M12 17h.01",
@@ -72,17 +72,17 @@ impl Render for Icon {
             Self::Pulse => "M2 12h4l3-8 6 16 3-8h4",
             Self::Search => "M11 4a7 7 0 1 0 .01 0M16 16l5 5",
         };
-        html! { svg.icon viewBox="0 0 24 24" aria-hidden="true" { path d=(path) {} } }
+        output.push(html! { svg.icon viewBox="0 0 24 24" aria-hidden="true" { path d=(path) {} } });
     }
 }
 
 /// Untrusted text, with control and bidirectional formatting characters made visible.
-pub(super) fn text(value: &str) -> Markup {
+pub(super) fn text(value: &str) -> Html {
     html! { (one_line(value)) }
 }
 
 /// Like [`text`], but the parts between backticks become code. If a backtick is unpaired, the text is shown as it is.
-pub(super) fn text_with_code(value: &str) -> Markup {
+pub(super) fn text_with_code(value: &str) -> Html {
     let line = one_line(value);
     let is_balanced = line.matches('`').count().is_multiple_of(2);
     if !is_balanced {
@@ -98,7 +98,7 @@ pub(super) fn text_with_code(value: &str) -> Markup {
 }
 
 /// The number beside a tab or section, unless it is zero.
-pub(super) fn tally(count: Option<Count>) -> Markup {
+pub(super) fn tally(count: Option<Count>) -> Html {
     html! {
         @if let Some(count) = count.filter(|count| count.rows > 0) {
             " "
@@ -111,7 +111,7 @@ pub(super) fn tally(count: Option<Count>) -> Markup {
 }
 
 /// A page's title, with its buttons beside it.
-pub(super) fn heading(title: impl Render, subtitle: impl Render, actions: impl Render) -> Markup {
+pub(super) fn heading(title: impl ToHtml, subtitle: impl ToHtml, actions: impl ToHtml) -> Html {
     html! {
         .heading {
             div {
@@ -124,7 +124,7 @@ pub(super) fn heading(title: impl Render, subtitle: impl Render, actions: impl R
 }
 
 /// A section of a page, with a title and a short note beside it.
-pub(super) fn card(title: &str, note: impl Render, body: impl Render) -> Markup {
+pub(super) fn card(title: &str, note: impl ToHtml, body: impl ToHtml) -> Html {
     html! {
         section.card aria-label=(title) {
             header {
@@ -137,23 +137,23 @@ pub(super) fn card(title: &str, note: impl Render, body: impl Render) -> Markup 
 }
 
 /// A link in the sidebar or in a row of tabs. `is_current` marks the one that leads to this page.
-pub(super) fn nav_link(url: &str, is_current: bool, content: impl Render) -> Markup {
+pub(super) fn nav_link(url: &str, is_current: bool, content: impl ToHtml) -> Html {
     html! { a href=(url) aria-current=[is_current.then_some("page")] { (content) } }
 }
 
 /// A link, or only its content if there is no page to link to.
-pub(super) fn linked(url: Option<String>, content: impl Render) -> Markup {
+pub(super) fn linked(url: Option<String>, content: impl ToHtml) -> Html {
     match url {
         Some(url) => html! { a href=(url) { (content) } },
         None => html! { (content) },
     }
 }
 
-pub(super) fn badge(tone: Tone, label: &str) -> Markup {
+pub(super) fn badge(tone: Tone, label: &str) -> Html {
     html! { span class={ "badge " (tone) } { (label) } }
 }
 
-pub(super) fn notice(tone: Tone, body: impl Render) -> Markup {
+pub(super) fn notice(tone: Tone, body: impl ToHtml) -> Html {
     let icon = match tone {
         Tone::Good => Icon::Check,
         Tone::Neutral | Tone::Info => Icon::Info,
@@ -169,16 +169,16 @@ pub(super) fn notice(tone: Tone, body: impl Render) -> Markup {
 }
 
 /// Stands in for a list that has no items.
-pub(super) fn empty(tone: Tone, icon: Icon, title: &str, body: impl Render) -> Markup {
+pub(super) fn empty(tone: Tone, icon: Icon, title: &str, body: impl ToHtml) -> Html {
     placeholder(tone, icon, html! { h2 { (title) } }, body)
 }
 
 /// Like [`empty`], for a page with no other content: the title is the page's main heading.
-pub(super) fn empty_page(tone: Tone, icon: Icon, title: &str, body: impl Render) -> Markup {
+pub(super) fn empty_page(tone: Tone, icon: Icon, title: &str, body: impl ToHtml) -> Html {
     placeholder(tone, icon, html! { h1 { (title) } }, body)
 }
 
-fn placeholder(tone: Tone, icon: Icon, heading: Markup, body: impl Render) -> Markup {
+fn placeholder(tone: Tone, icon: Icon, heading: Html, body: impl ToHtml) -> Html {
     html! {
         div class={ "empty " (tone) } {
             (icon)
@@ -191,7 +191,7 @@ fn placeholder(tone: Tone, icon: Icon, heading: Markup, body: impl Render) -> Ma
 /// A table. On narrow screens each row becomes a list, labelled through `data-label`.
 ///
 /// A column with an empty name holds buttons. It is named only for screen readers.
-pub(super) fn table<const N: usize>(columns: [&str; N], rows: impl IntoIterator<Item = [Markup; N]>) -> Markup {
+pub(super) fn table<const N: usize>(columns: [&str; N], rows: impl IntoIterator<Item = [Html; N]>) -> Html {
     html! {
         table {
             thead {
@@ -210,7 +210,7 @@ pub(super) fn table<const N: usize>(columns: [&str; N], rows: impl IntoIterator<
     }
 }
 
-fn column_header(name: &str) -> Markup {
+fn column_header(name: &str) -> Html {
     html! {
         th scope="col" {
             @if name.is_empty() { span.unseen { "Actions" } } @else { (name) }
@@ -219,7 +219,7 @@ fn column_header(name: &str) -> Markup {
 }
 
 /// Links to the first and the next page, where they exist.
-pub(super) fn pager(first: Option<String>, next: Option<String>) -> Markup {
+pub(super) fn pager(first: Option<String>, next: Option<String>) -> Html {
     html! {
         @if first.is_some() || next.is_some() {
             footer {
@@ -241,7 +241,7 @@ pub(super) enum ReasonPolicy {
 }
 
 /// The input for the reason of a change. It allows only the recommended length, above which the API would warn.
-pub(super) fn reason_field(policy: ReasonPolicy) -> Markup {
+pub(super) fn reason_field(policy: ReasonPolicy) -> Html {
     let is_required = policy == ReasonPolicy::Required;
     html! {
         label {
@@ -255,7 +255,7 @@ pub(super) fn reason_field(policy: ReasonPolicy) -> Markup {
 }
 
 /// An RFC 3339 timestamp, shown relative to now.
-pub(super) fn time(timestamp: &str) -> Markup {
+pub(super) fn time(timestamp: &str) -> Html {
     let relative = parse_rfc3339(timestamp).map(|time| match SystemTime::now().duration_since(time) {
         Ok(age) => format!("{} ago", format::duration(age.as_secs_f64())),
         Err(ahead) => format!("in {}", format::duration(ahead.duration().as_secs_f64())),
@@ -265,6 +265,6 @@ pub(super) fn time(timestamp: &str) -> Markup {
 }
 
 /// Indents a cell below the row that it belongs to.
-pub(super) fn indent(content: impl Render) -> Markup {
+pub(super) fn indent(content: impl ToHtml) -> Html {
     html! { .branch { (content) } }
 }
