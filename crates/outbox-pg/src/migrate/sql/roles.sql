@@ -5,6 +5,8 @@
 -- Roles are cluster-wide, so their names start with the schema name.
 -- This is one transaction, so that nothing is granted if another database uses these roles.
 BEGIN;
+-- Notices of existing memberships would hide the warnings.
+SET LOCAL client_min_messages TO warning;
 -- The prefix is passed as a setting, because it could contain the delimiter of a DO block.
 SET outbox.roles TO {roles};
 DO $roles$
@@ -188,8 +190,11 @@ BEGIN
     END;
     PERFORM pg_catalog.pg_sleep(0.05);
   END LOOP;
-EXCEPTION WHEN insufficient_privilege OR lock_not_available OR deadlock_detected THEN
-  RAISE WARNING '% can not migrate yet: %; run this again, as an administrator', migrator, SQLERRM;
+EXCEPTION
+  WHEN insufficient_privilege THEN
+    RAISE WARNING '% cannot migrate yet: %; run this again, as an administrator', migrator, SQLERRM;
+  WHEN lock_not_available OR deadlock_detected THEN
+    RAISE WARNING '% cannot migrate yet: a long transaction is using the tables; run this again after it ends', migrator;
 END
 $owner$;
 
