@@ -130,6 +130,35 @@ async fn commands_say_that_they_leave_out_a_consumer_which_the_login_cannot_read
 }
 
 #[tokio::test(flavor = "multi_thread")]
+async fn commands_for_handlers_and_gaps_use_the_operators_login() {
+    let db = Database::own().await;
+    let admin = RelayConfig::new(&db.url()).with("route.0.stdout", "{}");
+    add_unconfigured_consumer(&db);
+    for roles in ["migrate roles", "migrate roles --outbox billing"] {
+        db.psql(&call(&admin, roles).1);
+    }
+    db.psql(
+        "CREATE ROLE relay LOGIN IN ROLE outbox_relay;
+         CREATE ROLE operator LOGIN IN ROLE outbox_operator, consumer_billing_operator;
+         INSERT INTO consumer_billing.handled_types VALUES ('order', 'paid');
+         INSERT INTO consumer_billing.positions
+                (subscription_id, partition, subscription, stored_until, server,
+                 gap_from, gap_until, gap_is_certain, gap_found_at)
+         VALUES (gen_random_uuid(), '', 'orders', '{9}', '', '{3}', '{5}', true, now())",
+    );
+    let login = |role: &str| format!("postgres://{role}@{}/postgres", db.authority());
+    let relay = admin.with("database.url", &login("relay"));
+    expect(call(&relay, "handlers list --outbox billing"), 1, &["log in with the operator role"]);
+
+    let config = relay.with("admin.database_url", &login("operator"));
+    expect(call(&config, "handlers list --outbox billing"), 0, &["order paid: "]);
+    expect(call(&config, "handlers expire order paid --outbox billing"), 0, &["has expired"]);
+    expect(call(&config, "status"), 0, &["messages_lost"]);
+    expect(call(&config, "gaps list"), 0, &["consumer_billing ", "orders"]);
+    expect(call(&config, "gaps acknowledge --outbox billing --reason test"), 0, &["gaps acknowledged: 1"]);
+}
+
+#[tokio::test(flavor = "multi_thread")]
 async fn advice_to_migrate_a_consumer_that_is_not_in_the_file_works() {
     let db = Database::shared("commands_unmigrated");
     let config = RelayConfig::new(&db.url()).with("route.0.stdout", "{}");

@@ -16,7 +16,7 @@ use crate::cli::print::columns::Columns;
 use crate::cli::print::notes::note_denied_consumers;
 use crate::cli::print::output::{Output, print};
 use crate::cli::selection::Selection;
-use crate::cli::settings::Outbox;
+use crate::cli::settings::{Outbox, for_admin};
 
 pub(crate) const EXAMPLES: &str = "\
 Examples:
@@ -69,9 +69,9 @@ async fn list(consumers: &[&Outbox], output: Output) -> Result<(), CommandError>
     let mut items = Vec::new();
 
     for consumer in consumers {
-        let mut connection = consumer.pg()?.connect().await.map_err(|error| CommandError::failed(&error))?;
+        let mut admin = for_admin::admin_for_operator(consumer);
         let positions = Positions::new(consumer.schema().clone());
-        let gaps = positions.gaps(&mut connection).await.map_err(|error| failed(consumer, &error))?;
+        let gaps = positions.gaps(admin.connect().await?).await.map_err(|error| failed(consumer, &error))?;
 
         for gap in gaps {
             let found = rfc3339_micros(gap.found_at);
@@ -89,10 +89,12 @@ async fn acknowledge(consumer: &Outbox, reason: Option<String>, output: Output) 
     operator.os_user = os_user();
     operator.reason = reason;
 
-    let mut connection = consumer.pg()?.connect().await.map_err(|error| CommandError::failed(&error))?;
+    let mut admin = for_admin::admin_for_operator(consumer);
     let positions = Positions::new(consumer.schema().clone());
-    let gaps =
-        positions.acknowledge_gaps(&mut connection, &operator).await.map_err(|error| failed(consumer, &error))?;
+    let gaps = positions
+        .acknowledge_gaps(admin.connect().await?, &operator)
+        .await
+        .map_err(|error| failed(consumer, &error))?;
 
     let mut lines = vec![format!("gaps acknowledged: {}", gaps.len())];
     lines.extend(gaps.iter().map(|gap| one_line(&gap.to_string())));

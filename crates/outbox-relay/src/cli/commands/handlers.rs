@@ -9,7 +9,7 @@ use std::time::Duration;
 
 use clap::Subcommand;
 use outbox_core::{StoreError, StoreErrorKind};
-use outbox_pg::PgConfig;
+use outbox_pg::Role;
 use outbox_pg::inbox::{HandledType, HandledTypes};
 use serde_json::{Value, json};
 
@@ -17,7 +17,7 @@ use crate::admin::failure::CommandError;
 use crate::cli::print::columns::Columns;
 use crate::cli::print::notes::print_hint;
 use crate::cli::print::output::{Output, print};
-use crate::cli::settings::Outbox;
+use crate::cli::settings::{Outbox, for_admin};
 use crate::command_line::quoted;
 
 /// A handler counts as running if it was recorded this recently. A running replica records its handlers at least every
@@ -46,23 +46,20 @@ pub(crate) enum HandlersCommand {
 }
 
 pub(crate) async fn run(outbox: &Outbox, command: HandlersCommand, output: Output) -> Result<(), CommandError> {
-    let Some(database) = &outbox.database.pg else {
-        return Err(CommandError::Usage("database.url: is missing".to_owned()));
-    };
-
     match command {
-        HandlersCommand::List => list(database, output).await,
+        HandlersCommand::List => list(outbox, output).await,
         HandlersCommand::Expire { aggregate_type, event_type } => {
-            expire(database, &aggregate_type, &event_type, output).await
+            expire(outbox, &aggregate_type, &event_type, output).await
         }
     }
 }
 
-async fn list(database: &PgConfig, output: Output) -> Result<(), CommandError> {
-    let mut connection = database.connect().await.map_err(|error| CommandError::failed(&error))?;
-    let table = HandledTypes::new(database.schema.clone(), RUNNING_WITHIN);
+async fn list(outbox: &Outbox, output: Output) -> Result<(), CommandError> {
+    let mut admin = for_admin::admin_for_operator(outbox);
+    let connection = admin.connect().await?;
+    let table = HandledTypes::new(outbox.schema().clone(), RUNNING_WITHIN);
 
-    let mut types = table.list(&mut connection).await.map_err(|error| failed(database, &error))?;
+    let mut types = table.list(connection).await.map_err(|error| failed(outbox, &error))?;
     types.sort_by_key(|known| (known.aggregate_type.clone(), known.event_type.clone()));
 
     let items: Vec<Value> = types.iter().map(item).collect();
@@ -85,22 +82,18 @@ fn suggest_expiry(handler: &HandledType) {
     ));
 }
 
-async fn expire(
-    database: &PgConfig,
-    aggregate_type: &str,
-    event_type: &str,
-    output: Output,
-) -> Result<(), CommandError> {
-    let mut connection = database.connect().await.map_err(|error| CommandError::failed(&error))?;
-    let table = HandledTypes::new(database.schema.clone(), RUNNING_WITHIN);
+async fn expire(outbox: &Outbox, aggregate_type: &str, event_type: &str, output: Output) -> Result<(), CommandError> {
+    let mut admin = for_admin::admin_for_operator(outbox);
+    let connection = admin.connect().await?;
+    let table = HandledTypes::new(outbox.schema().clone(), RUNNING_WITHIN);
 
-    let types = table.list(&mut connection).await.map_err(|error| failed(database, &error))?;
+    let types = table.list(connection).await.map_err(|error| failed(outbox, &error))?;
     let was_running = types
         .iter()
         .any(|known| known.aggregate_type == aggregate_type && known.event_type == event_type && known.is_live);
 
     let was_known =
-        table.expire(&mut connection, (aggregate_type, event_type)).await.map_err(|error| failed(database, &error))?;
+        table.expire(connection, (aggregate_type, event_type)).await.map_err(|error| failed(outbox, &error))?;
     if !was_known {
         let text = "no version of the consumer has this handler; see `outbox-relay handlers list`";
         return Err(CommandError::Failed(text.to_owned()));
@@ -114,15 +107,18 @@ async fn expire(
     print(output, &text, &json!({ "affected": 1 }))
 }
 
-fn failed(database: &PgConfig, error: &StoreError) -> CommandError {
+fn failed(outbox: &Outbox, error: &StoreError) -> CommandError {
     if error.kind() != StoreErrorKind::Unprepared {
         return CommandError::failed(error);
     }
 
-    CommandError::Failed(format!(
-        "cannot use the table handled_types of schema {}; add --outbox NAME, and log in as the consumer's role",
-        database.schema.quoted()
-    ))
+    let schema = outbox.schema();
+    let remedy = if outbox.is_local_queue() {
+        format!("apply the SQL from `outbox-relay migrate roles`, and log in with {}", Role::Operator.hint(schema))
+    } else {
+        "add --outbox NAME to select a Rust consumer".to_owned()
+    };
+    CommandError::Failed(format!("cannot use the table handled_types of schema {}; {remedy}", schema.quoted()))
 }
 
 fn columns(types: &[HandledType]) -> Columns<3> {

@@ -48,13 +48,13 @@ pub(super) async fn read(
     };
 
     let (mut status, routes) = Box::pin(admin.read_overview_with(capture)).await?;
-    add_consumer_problems(&mut status, outbox).await;
+    add_consumer_problems(&mut status, &mut admin, outbox).await;
 
     Ok(Report { status, capture_error, fan_outs: fan_outs(&routes) })
 }
 
 /// Adds the problems of a consumer that its relays may not have reported.
-async fn add_consumer_problems(status: &mut Status, outbox: &Outbox) {
+async fn add_consumer_problems(status: &mut Status, admin: &mut AdminService, outbox: &Outbox) {
     let subject = Some(Arc::new(for_admin::subject(outbox)));
 
     if let Some(refusal) = Box::pin(refusal(outbox)).await {
@@ -72,7 +72,7 @@ async fn add_consumer_problems(status: &mut Status, outbox: &Outbox) {
     let reports_gap =
         status.problems.iter().any(|problem| matches!(problem.code, Code::MessagesLost | Code::PossibleGap));
     if outbox.is_local_queue() && !reports_gap {
-        if let Some(problem) = Box::pin(gap(outbox)).await {
+        if let Some(problem) = Box::pin(gap(admin, outbox)).await {
             status.problems.push(Problem { subject, ..problem });
         }
         rules::sort(&mut status.problems);
@@ -105,9 +105,9 @@ fn source_of(outbox: &Outbox) -> Option<Source> {
 
 /// Returns a problem for a consumer's oldest gap. A relay reports gaps only once it has run for some seconds, so this
 /// reads them from the database.
-async fn gap(outbox: &Outbox) -> Option<Problem> {
-    let mut connection = outbox.pg().ok()?.connect().await.ok()?;
-    let gaps = Positions::new(outbox.schema().clone()).gaps(&mut connection).await.ok()?;
+async fn gap(admin: &mut AdminService, outbox: &Outbox) -> Option<Problem> {
+    let connection = admin.connect().await.ok()?;
+    let gaps = Positions::new(outbox.schema().clone()).gaps(connection).await.ok()?;
     gap_problem(&gaps)
 }
 
