@@ -11,15 +11,25 @@ use super::Inbox;
 use crate::db::error::store_error;
 use crate::db::schema::filled;
 use crate::db::{session, statement};
+use crate::migrate::block::{self, Column};
 use crate::{Role, RoleNames, SchemaName};
+
+/// The table of the inbox. A client that is not a consumer needs only this and [`ADD_FINGERPRINT`].
+const CREATE_INBOX: Migration = Migration {
+    home: Home::Inbox,
+    adds: &[Column { table: "processed_events", name: "event_id" }],
+    sql: include_str!("sql/inbox_create.sql"),
+};
+
+const ADD_FINGERPRINT: Migration = Migration {
+    home: Home::Inbox,
+    adds: &[Column { table: "processed_events", name: "fingerprint" }],
+    sql: include_str!("sql/inbox_fingerprint.sql"),
+};
 
 /// All migrations, in the order in which they run. Append to it, and never change what a released entry does.
 const ALL: [Migration; 7] = [
-    Migration {
-        home: Home::Inbox,
-        adds: &[Column { table: "processed_events", name: "event_id" }],
-        sql: include_str!("sql/inbox_create.sql"),
-    },
+    CREATE_INBOX,
     Migration {
         home: Home::Inbox,
         adds: &[Column { table: "replicas", name: "id" }, Column { table: "ordered_by_key", name: "consumer" }],
@@ -46,11 +56,7 @@ const ALL: [Migration; 7] = [
         adds: &[Column { table: "positions", name: "log" }],
         sql: include_str!("sql/positions_log.sql"),
     },
-    Migration {
-        home: Home::Inbox,
-        adds: &[Column { table: "processed_events", name: "fingerprint" }],
-        sql: include_str!("sql/inbox_fingerprint.sql"),
-    },
+    ADD_FINGERPRINT,
 ];
 
 /// The migrations of one consumer. Apply them after the outbox migrations of its local queue.
@@ -142,13 +148,13 @@ impl ConsumerMigrations {
         )))
     }
 
-    /// Returns a script that applies them all, and is safe to repeat.
+    /// Returns a script that applies the pending ones. If there are none, it locks no table.
     #[must_use]
     pub fn sql(&self) -> String {
         // tidy: this text is printed, not executed
         let mut script = format!("CREATE SCHEMA IF NOT EXISTS {};\n", self.inbox.schema.quoted());
         for migration in &ALL {
-            script += &self.schema(migration).sql(migration.sql);
+            script += &migration.script(self.schema(migration));
         }
         script
     }
@@ -210,6 +216,11 @@ impl ConsumerMigrations {
     }
 }
 
+/// Returns the script of [`Inbox::sql`].
+pub(super) fn inbox_sql(schema: &SchemaName) -> String {
+    CREATE_INBOX.script(schema) + &ADD_FINGERPRINT.script(schema)
+}
+
 struct Migration {
     home: Home,
     /// One column of each table that it creates or changes. It has been applied if they all exist.
@@ -218,14 +229,15 @@ struct Migration {
     sql: &'static str,
 }
 
+impl Migration {
+    fn script(&self, schema: &SchemaName) -> String {
+        block::unless_applied(schema, self.adds, &schema.sql(self.sql))
+    }
+}
+
 /// The schema in which a migration runs.
 #[derive(Debug, Clone, Copy)]
 enum Home {
     Inbox,
     Queue,
-}
-
-struct Column {
-    table: &'static str,
-    name: &'static str,
 }

@@ -203,11 +203,10 @@ impl Inbox {
     }
 
     /// Returns the SQL that creates or upgrades the table in an existing schema, for use with your own migration tool.
+    /// It consists of `DO` blocks, which the tool must not split at semicolons.
     #[must_use]
     pub fn sql(&self) -> String {
-        [include_str!("sql/inbox_create.sql"), include_str!("sql/inbox_fingerprint.sql")]
-            .map(|template| self.schema.sql(template))
-            .concat()
+        migrations::inbox_sql(&self.schema)
     }
 
     /// Records an event as processed by a consumer, in the transaction that applies its effects. `event` is a

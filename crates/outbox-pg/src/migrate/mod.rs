@@ -17,6 +17,7 @@
 //! events must use two-phase commit, so [`up`] and [`ensure`] also install a trigger that forces it. On plain
 //! PostgreSQL, they do not.
 
+pub(crate) mod block;
 mod error;
 mod history_key;
 mod order;
@@ -240,7 +241,7 @@ async fn read_doorbell(tx: &mut PgConnection, schema: &SchemaName) -> sqlx::Resu
 /// Returns the statement that drops the doorbell trigger, for use with [`sql`].
 #[must_use]
 pub fn no_doorbell_sql(schema: &SchemaName) -> String {
-    schema.sql(DOORBELL_OFF).as_ref().to_owned()
+    block::with_lock_timeout(&schema.sql(DOORBELL_OFF))
 }
 
 /// Returns the migration status. Changes nothing and takes no lock.

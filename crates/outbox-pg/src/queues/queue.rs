@@ -15,6 +15,7 @@ use crate::admin::operator::system_time;
 use crate::admin::status::COUNT_LIMIT;
 use crate::db::schema::{filled, text_literal};
 use crate::db::{session, statement};
+use crate::migrate::block::{self, Column};
 use crate::{RoleNames, SchemaName};
 
 /// The row ID of a queue's first live copy. Backfilled events keep their row IDs from the history, which are lower, so
@@ -61,7 +62,7 @@ impl Queue {
 
     /// Turns the schema, which must be migrated, into a queue of the outbox.
     ///
-    /// That briefly locks the outbox's table `config_in_force`. If the schema already is a queue, nothing is locked.
+    /// For an outbox's first queue, that briefly locks its table `config_in_force`.
     ///
     /// # Errors
     /// Returns the database error.
@@ -71,7 +72,6 @@ impl Queue {
         }
 
         let mut tx = session::begin_query(conn).await?;
-        tx.execute(sqlx::raw_sql(include_str!("sql/setup_timeout.sql"))).await?;
         tx.execute(sqlx::raw_sql(AssertSqlSafe(self.setup_sql()))).await?;
         tx.commit().await
     }
@@ -90,7 +90,10 @@ impl Queue {
     /// Returns an idempotent script that does what [`set_up`](Self::set_up) does.
     #[must_use]
     pub fn setup_sql(&self) -> String {
-        self.sql(include_str!("sql/setup.sql"))
+        let record = Column { table: "config_in_force", name: "queues" };
+        let add_record =
+            block::unless_applied(&self.outbox, &[record], &self.sql(include_str!("sql/setup_record.sql")));
+        add_record + &self.sql(include_str!("sql/setup.sql"))
     }
 
     /// Returns a script that creates the queue's roles, and makes the outbox's roles members of them. For example, the

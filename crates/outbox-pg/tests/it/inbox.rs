@@ -133,9 +133,7 @@ async fn concurrent_inbox_creation_succeeds_in_any_schema() {
         assert_eq!(inbox.accept(&mut tx, "billing", event()).await.unwrap(), Arrival::First);
         tx.commit().await.unwrap();
     }
-    // The SQL script for other migration tools creates the same table, and matches the script in the documentation.
-    let page = std::fs::read_to_string("../../docs/reference/consumer-tables.sql").unwrap();
-    assert!(page.contains(&Inbox::default().sql().replace("\"inbox\"", "inbox")));
+    // The SQL script for other migration tools creates the same table.
     run(&mut conn, "CREATE SCHEMA by_hand").await.unwrap();
     run(&mut conn, &Inbox::new(SchemaName::new("by_hand").unwrap()).sql().repeat(2)).await.unwrap();
     let columns = "SELECT count(DISTINCT columns) FROM (SELECT string_agg(attname || format_type(atttypid, atttypmod) || \

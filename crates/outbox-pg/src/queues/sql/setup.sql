@@ -1,7 +1,3 @@
--- Called by: Queue::set_up, and printed by `migrate sql`. Adds the outbox's record of its queues, and reserves the low
--- row IDs of the queue for a backfill. The column is not part of a migration, because a logical subscriber that lacks
--- it would stop even where no queue is used.
--- Index: none. Locks: ACCESS EXCLUSIVE on config_in_force, which producers do not use.
-ALTER TABLE {schema}.config_in_force ADD COLUMN IF NOT EXISTS queues text
-  CONSTRAINT relay_must_support_queued_destinations CHECK (queues::jsonb ->> 'fingerprint' = fingerprint);
+-- Called by: Queue::setup_sql. Reserves the low row IDs of the queue for a backfill.
+-- Index: none. Locks: ROW EXCLUSIVE on the sequence.
 SELECT setval(tableoid, {first_live_id} - 1) FROM {queue}.events_id_seq WHERE last_value < {first_live_id} - 1;
