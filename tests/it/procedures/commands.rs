@@ -148,7 +148,9 @@ async fn commands_for_handlers_and_gaps_use_the_operators_login() {
     );
     let login = |role: &str| format!("postgres://{role}@{}/postgres", db.authority());
     let relay = admin.with("database.url", &login("relay"));
-    expect(call(&relay, "handlers list --outbox billing"), 1, &["log in with the operator role"]);
+    for list in ["handlers list --outbox billing", "gaps list --outbox billing"] {
+        expect(call(&relay, list), 1, &["log in with the operator role"]);
+    }
 
     let config = relay.with("admin.database_url", &login("operator"));
     expect(call(&config, "handlers list --outbox billing"), 0, &["order paid: "]);

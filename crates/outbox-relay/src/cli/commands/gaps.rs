@@ -4,7 +4,7 @@
 //! operator acknowledges it.
 
 use clap::Subcommand;
-use outbox_core::{StoreError, StoreErrorKind, rfc3339_micros};
+use outbox_core::rfc3339_micros;
 use outbox_pg::inbox::{Gap, Positions};
 use outbox_pg::operator::Operator;
 use serde_json::{Value, json};
@@ -17,6 +17,9 @@ use crate::cli::print::notes::note_denied_consumers;
 use crate::cli::print::output::{Output, print};
 use crate::cli::selection::Selection;
 use crate::cli::settings::{Outbox, for_admin};
+use crate::cli::source::table_error;
+
+const TABLE: &str = "positions";
 
 pub(crate) const EXAMPLES: &str = "\
 Examples:
@@ -71,7 +74,8 @@ async fn list(consumers: &[&Outbox], output: Output) -> Result<(), CommandError>
     for consumer in consumers {
         let mut admin = for_admin::admin_for_operator(consumer);
         let positions = Positions::new(consumer.schema().clone());
-        let gaps = positions.gaps(admin.connect().await?).await.map_err(|error| failed(consumer, &error))?;
+        let gaps =
+            positions.gaps(admin.connect().await?).await.map_err(|error| table_error(consumer, TABLE, &error))?;
 
         for gap in gaps {
             let found = rfc3339_micros(gap.found_at);
@@ -94,24 +98,12 @@ async fn acknowledge(consumer: &Outbox, reason: Option<String>, output: Output) 
     let gaps = positions
         .acknowledge_gaps(admin.connect().await?, &operator)
         .await
-        .map_err(|error| failed(consumer, &error))?;
+        .map_err(|error| table_error(consumer, TABLE, &error))?;
 
     let mut lines = vec![format!("gaps acknowledged: {}", gaps.len())];
     lines.extend(gaps.iter().map(|gap| one_line(&gap.to_string())));
     let items: Vec<Value> = gaps.iter().map(|gap| item(consumer, gap)).collect();
     print(output, &lines.join("\n"), &json!({ "affected": gaps.len(), "items": items }))
-}
-
-fn failed(consumer: &Outbox, error: &StoreError) -> CommandError {
-    if error.kind() != StoreErrorKind::Unprepared {
-        return CommandError::failed(error);
-    }
-
-    CommandError::Failed(format!(
-        "cannot use the table positions of schema {}; for a Rust consumer, add --outbox NAME; \
-         otherwise run `outbox-relay migrate up`, and apply the SQL from `outbox-relay migrate roles`",
-        consumer.schema().quoted()
-    ))
 }
 
 fn item(consumer: &Outbox, gap: &Gap) -> Value {

@@ -8,8 +8,6 @@
 use std::time::Duration;
 
 use clap::Subcommand;
-use outbox_core::{StoreError, StoreErrorKind};
-use outbox_pg::Role;
 use outbox_pg::inbox::{HandledType, HandledTypes};
 use serde_json::{Value, json};
 
@@ -18,11 +16,14 @@ use crate::cli::print::columns::Columns;
 use crate::cli::print::notes::print_hint;
 use crate::cli::print::output::{Output, print};
 use crate::cli::settings::{Outbox, for_admin};
+use crate::cli::source::table_error;
 use crate::command_line::quoted;
 
 /// A handler counts as running if it was recorded this recently. A running replica records its handlers at least every
 /// 30 s.
 const RUNNING_WITHIN: Duration = Duration::from_secs(60);
+
+const TABLE: &str = "handled_types";
 
 pub(crate) const EXAMPLES: &str = "\
 Examples:
@@ -59,7 +60,7 @@ async fn list(outbox: &Outbox, output: Output) -> Result<(), CommandError> {
     let connection = admin.connect().await?;
     let table = HandledTypes::new(outbox.schema().clone(), RUNNING_WITHIN);
 
-    let mut types = table.list(connection).await.map_err(|error| failed(outbox, &error))?;
+    let mut types = table.list(connection).await.map_err(|error| table_error(outbox, TABLE, &error))?;
     types.sort_by_key(|known| (known.aggregate_type.clone(), known.event_type.clone()));
 
     let items: Vec<Value> = types.iter().map(item).collect();
@@ -87,13 +88,15 @@ async fn expire(outbox: &Outbox, aggregate_type: &str, event_type: &str, output:
     let connection = admin.connect().await?;
     let table = HandledTypes::new(outbox.schema().clone(), RUNNING_WITHIN);
 
-    let types = table.list(connection).await.map_err(|error| failed(outbox, &error))?;
+    let types = table.list(connection).await.map_err(|error| table_error(outbox, TABLE, &error))?;
     let was_running = types
         .iter()
         .any(|known| known.aggregate_type == aggregate_type && known.event_type == event_type && known.is_live);
 
-    let was_known =
-        table.expire(connection, (aggregate_type, event_type)).await.map_err(|error| failed(outbox, &error))?;
+    let was_known = table
+        .expire(connection, (aggregate_type, event_type))
+        .await
+        .map_err(|error| table_error(outbox, TABLE, &error))?;
     if !was_known {
         let text = "no version of the consumer has this handler; see `outbox-relay handlers list`";
         return Err(CommandError::Failed(text.to_owned()));
@@ -105,20 +108,6 @@ async fn expire(outbox: &Outbox, aggregate_type: &str, event_type: &str, output:
         text.push_str("\nwarning: a replica had the handler within the last minute, and undoes this if it still runs");
     }
     print(output, &text, &json!({ "affected": 1 }))
-}
-
-fn failed(outbox: &Outbox, error: &StoreError) -> CommandError {
-    if error.kind() != StoreErrorKind::Unprepared {
-        return CommandError::failed(error);
-    }
-
-    let schema = outbox.schema();
-    let remedy = if outbox.is_local_queue() {
-        format!("apply the SQL from `outbox-relay migrate roles`, and log in with {}", Role::Operator.hint(schema))
-    } else {
-        "add --outbox NAME to select a Rust consumer".to_owned()
-    };
-    CommandError::Failed(format!("cannot use the table handled_types of schema {}; {remedy}", schema.quoted()))
 }
 
 fn columns(types: &[HandledType]) -> Columns<3> {

@@ -4,9 +4,12 @@
 
 mod reloading;
 
-use outbox_core::{BrokerObject, KnownUse, Mapped, ObjectState, Progress, Provision, ProvisionError, Subscriber};
+use outbox_core::{
+    BrokerObject, KnownUse, Mapped, ObjectState, Progress, Provision, ProvisionError, StoreError, StoreErrorKind,
+    Subscriber,
+};
 use outbox_pg::inbox::{ConsumerMigrations, Inbox, has_asynchronous_standby};
-use outbox_pg::{PgConfig, SchemaName};
+use outbox_pg::{PgConfig, Role, SchemaName};
 
 use self::reloading::ReloadingSubscriber;
 use crate::admin::check::{Finding, Grade};
@@ -94,6 +97,22 @@ pub(super) async fn migrate_consumer_tables(database: &PgConfig) -> Result<Optio
 pub(super) async fn describe_pending_migrations(database: &PgConfig) -> Result<Option<String>, CommandError> {
     let mut connection = database.connect().await.map_err(|error| CommandError::failed(&error))?;
     migrations(&database.schema).describe_pending(&mut connection).await.map_err(|error| CommandError::failed(&error))
+}
+
+/// Converts the error of a query on one of a consumer's tables. Adds the remedy if the table is missing or denied.
+pub(super) fn table_error(outbox: &Outbox, table: &str, error: &StoreError) -> CommandError {
+    if error.kind() != StoreErrorKind::Unprepared {
+        return CommandError::failed(error);
+    }
+
+    let schema = outbox.schema();
+    let remedy = if outbox.is_local_queue() {
+        let operator = Role::Operator.hint(schema);
+        format!("log in with {operator}, after `outbox-relay migrate up` and the SQL from `outbox-relay migrate roles`")
+    } else {
+        "add --outbox NAME to select a consumer".to_owned()
+    };
+    CommandError::Failed(format!("cannot use the table {table} of schema {}; {remedy}", schema.quoted()))
 }
 
 /// Inspects or creates what a subscriber of the consumer `outbox` needs at its broker, and closes the subscriber.
