@@ -1,4 +1,4 @@
-//! Validates the connection settings and builds a client's parts: credentials, and plain HTTP or rustls with `ring`.
+//! Validates the connection settings and builds a client's parts: credentials, and plain HTTP or TLS.
 //!
 //! The SQS and SNS crates each copy their connection keys into [`Settings`]. From those, they choose the credentials
 //! and the [`Destination`], and combine the two into the [`Parts`] of their SDK's client.
@@ -18,6 +18,12 @@ use aws_smithy_runtime_api::client::http::SharedHttpClient;
 use aws_smithy_types::retry::RetryConfig;
 use aws_smithy_types::timeout::TimeoutConfig;
 use outbox_core::ConfigError;
+
+const CRYPTO: CryptoMode = cfg_select! {
+    feature = "aws-lc-rs" => CryptoMode::AwsLc,
+    feature = "ring" => CryptoMode::Ring,
+    _ => compile_error!("TLS needs a crypto provider: enable `aws-lc-rs` or `ring` for each outbox crate"),
+};
 
 pub use crate::url::{Url, shown};
 
@@ -221,7 +227,7 @@ fn http_client(ca_file: Option<&Path>, plain: bool) -> Result<SharedHttpClient, 
         return Ok(builder.build_http());
     }
 
-    let builder = builder.tls_provider(tls::Provider::Rustls(CryptoMode::Ring));
+    let builder = builder.tls_provider(tls::Provider::Rustls(CRYPTO));
     match ca_file {
         Some(file) => Ok(builder.tls_context(tls_context(file)?).build_https()),
         None => Ok(builder.build_https()),

@@ -44,6 +44,8 @@
 //!
 //! `opentelemetry`, off by default, continues each event's trace in its handlers. This crate depends on no broker.
 //!
+//! `aws-lc-rs`, on by default, or `ring` chooses the crypto provider for TLS.
+//!
 //! # Where to go next
 //!
 //! [`Context`] describes what a handler can do and how it fails, and [`ConsumerBuilder`] lists the settings.

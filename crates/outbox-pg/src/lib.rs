@@ -35,10 +35,11 @@
 //!
 //! # Cargo features
 //!
-//! No feature is enabled by default.
+//! Only `aws-lc-rs` is enabled by default.
 //!
 //! | Feature | Effect |
 //! |---|---|
+//! | `aws-lc-rs`, `ring` | Choose the crypto provider for TLS, also in your own sqlx pool. One of them is required |
 //! | `opentelemetry` | Adds the current trace context to enqueued events, which an embedded relay and handlers continue |
 //! | `wal` | Adds `wal`, for change data capture from the write-ahead log, and `adopt`, for existing outbox tables |
 //!

@@ -30,8 +30,7 @@ impl Client {
     /// Creates a client from a validated configuration. The only I/O is reading CA certificates.
     pub(crate) fn new(config: &PubSubConfig, authentication: Authentication) -> Result<Self, ConfigError> {
         let files = outbox_tls::Files { ca: config.ca_file.clone(), identity: None };
-        let tls =
-            files.load_optional(outbox_tls::ring()).map_err(|error| ConfigError::new("ca_file", error.to_string()))?;
+        let tls = files.load_optional().map_err(|error| ConfigError::new("ca_file", error.to_string()))?;
 
         // A request that times out closes its own connection, whereas HTTP/2 would keep a dead one for all requests.
         let http = reqwest::Client::builder()

@@ -1,10 +1,9 @@
-//! Builds the TLS configuration with the application's crypto provider, or with `ring` if none is installed. lapin's
-//! default configuration would install a process-wide provider on the first connection.
+//! Builds the TLS configuration. lapin's own would install a process-wide crypto provider on the first connection.
 
 use std::io;
 
 use lapin::tcp::RustlsConnector;
-use outbox_tls::rustls::{self, crypto::CryptoProvider};
+use outbox_tls::rustls;
 
 use crate::config::RabbitMqConfig;
 
@@ -15,9 +14,8 @@ pub(crate) async fn connector(config: &RabbitMqConfig) -> io::Result<RustlsConne
         _ => None,
     };
     let files = outbox_tls::Files { ca: config.ca_file.clone(), identity };
-    let provider = CryptoProvider::get_default().cloned().unwrap_or_else(outbox_tls::ring);
 
-    let client_config = tokio::task::spawn_blocking(move || files.load(provider)).await??;
+    let client_config = tokio::task::spawn_blocking(move || files.load()).await??;
     Ok(client_config.into())
 }
 

@@ -12,7 +12,6 @@ use std::time::Duration;
 use outbox_core::wire::percent_decode;
 use outbox_core::{ConfigError, ErrorKind, PublishError, units};
 use outbox_tls::Files;
-use outbox_tls::rustls::crypto::CryptoProvider;
 use outbox_tls::rustls::pki_types::ServerName;
 use redis::aio::MultiplexedConnection;
 use redis::{AsyncConnectionConfig, Cmd, FromRedisValue, RedisConnectionInfo, RedisError, RedisResult};
@@ -173,9 +172,7 @@ impl Endpoint {
 
     async fn start_tls(&self, files: Files, socket: TcpStream) -> io::Result<TlsStream<TcpStream>> {
         let name = ServerName::try_from(self.host.clone()).map_err(io::Error::other)?;
-        // Use the application's cryptography provider if it has installed one, and otherwise that of the `ring` crate.
-        let provider = CryptoProvider::get_default().cloned().unwrap_or_else(outbox_tls::ring);
-        let config = tokio::task::spawn_blocking(move || files.load(provider)).await??;
+        let config = tokio::task::spawn_blocking(move || files.load()).await??;
         TlsConnector::from(Arc::new(config)).connect(name, socket).await
     }
 }

@@ -11,7 +11,7 @@ use std::sync::LazyLock;
 use futures_util::future::join_all;
 use outbox_core::{ErrorKind, PublishError, TopicTemplate};
 use redis::{Cmd, RedisResult};
-use ring::digest::{SHA1_FOR_LEGACY_USE_ONLY, digest};
+use sha1::{Digest as _, Sha1};
 use tokio::task::yield_now;
 use uuid::Uuid;
 
@@ -26,8 +26,7 @@ const APPEND: &str = include_str!("script/append.lua");
 const CHECK: &str = include_str!("script/check.lua");
 
 /// The name under which the server caches [`APPEND`].
-static APPEND_SHA: LazyLock<String> =
-    LazyLock::new(|| hex::encode(digest(&SHA1_FOR_LEGACY_USE_ONLY, APPEND.as_bytes())));
+static APPEND_SHA: LazyLock<String> = LazyLock::new(|| hex::encode(Sha1::digest(APPEND)));
 
 /// The number of entries in a chained call. With several small calls, the server runs one while the next is encoded.
 /// It also needs less time per entry in a small call than in a large one.

@@ -51,6 +51,8 @@
 //!
 //! | Feature | Enables | Default |
 //! |---|---|---|
+//! | `aws-lc-rs` | That crypto provider for TLS, as in rustls | yes |
+//! | `ring` | That provider instead, if the default features are off | no |
 //! | `postgres` | [`Service`], [`PgRelay`], and `outbox-pg` as [`postgres`] | yes |
 //! | `wal` | Change data capture from the write-ahead log (`PgRelayBuilder::with_capture`); implies `postgres` | no |
 //! | `rabbitmq` | The RabbitMQ publisher, as `rabbitmq` | no |
@@ -68,7 +70,7 @@
 //! | `admin` | Probes, metrics, the HTTP API and the web console as an axum router (`http`); implies `wal` | no |
 //! | `cli` | The binary and its commands (`cli`); implies `admin` and `source` | no |
 //!
-//! Without any feature, the crate has no database driver or broker client.
+//! Without any feature, the crate has no database driver or broker client. With one of those, it needs a provider.
 //!
 //! # Where to go next
 //!

@@ -50,8 +50,6 @@
 //! | [`kafka_gateway`] | Rewriting of a Kafka broker's advertised address, so that clients stay behind the proxy |
 //! | [`round_trip`] | Property tests for a message encoder and decoder |
 //! | [`golden`] | Sample events and golden-file comparison for message formats |
-//! | [`certificates`] | A private CA that issues certificates for TLS tests |
-//! | [`crypto`] | A rustls crypto provider that reports whether it was used |
 //! | [`services`] | Launchers for local PostgreSQL and broker servers |
 //!
 //! # Next steps
@@ -62,8 +60,6 @@
 //!   `docs/guides/implementing-a-publisher.md`. This crate's `tests/it/own_publisher.rs` is a complete example.
 //! - To add a database, implement [`StoreHarness`](store_suite::StoreHarness), as `tests/it/memory_store.rs` does.
 
-pub mod certificates;
-pub mod crypto;
 pub mod expected;
 pub mod golden;
 pub mod history;

@@ -16,13 +16,13 @@
 //!     ca: Some("/etc/outbox/ca.pem".into()),
 //!     identity: Some(("/etc/outbox/client.pem".into(), "/etc/outbox/client.key".into())),
 //! };
-//! let config: ClientConfig = files.load(outbox_tls::ring())?;
+//! let config: ClientConfig = files.load()?;
 //! # Ok::<(), std::io::Error>(())
 //! ```
 //!
 //! # Cargo features
 //!
-//! This crate has no features.
+//! `aws-lc-rs`, on by default, or `ring` chooses the [`provider`]. The crates that use this one have the same features.
 //!
 //! # Next steps
 //!
@@ -59,9 +59,9 @@ impl Files {
     ///
     /// # Errors
     /// Fails if a file is unreadable or invalid, or if there are no CA certificates at all.
-    pub fn load(&self, provider: Arc<CryptoProvider>) -> io::Result<ClientConfig> {
+    pub fn load(&self) -> io::Result<ClientConfig> {
         let roots = self.trusted_roots(Roots::Required)?;
-        self.client_config(provider, roots)
+        self.client_config(roots)
     }
 
     /// Like [`load`](Self::load), but accepts a system without CA certificates. Use it for connections that may not
@@ -69,9 +69,9 @@ impl Files {
     ///
     /// # Errors
     /// Fails if a file is unreadable or invalid.
-    pub fn load_optional(&self, provider: Arc<CryptoProvider>) -> io::Result<ClientConfig> {
+    pub fn load_optional(&self) -> io::Result<ClientConfig> {
         let roots = self.trusted_roots(Roots::Optional)?;
-        self.client_config(provider, roots)
+        self.client_config(roots)
     }
 
     /// Checks only that the files are readable PEM of the right kind.
@@ -112,8 +112,8 @@ impl Files {
     }
 
     /// Builds a configuration that trusts `roots`, and presents the client identity if there is one.
-    fn client_config(&self, provider: Arc<CryptoProvider>, roots: RootCertStore) -> io::Result<ClientConfig> {
-        let builder = builder(provider, roots)?;
+    fn client_config(&self, roots: RootCertStore) -> io::Result<ClientConfig> {
+        let builder = builder(roots)?;
         let Some((cert_file, key_file)) = &self.identity else { return Ok(builder.with_no_client_auth()) };
 
         let chain = parse_file("cert_file", cert_file, certificates)?;
@@ -135,22 +135,29 @@ pub fn system_certificates() -> Vec<rustls::pki_types::CertificateDer<'static>> 
     rustls_native_certs::load_native_certs().certs
 }
 
-/// Returns the `ring` provider without installing it. The rustls default panics if several providers are compiled in.
+/// Returns the crypto provider that the application has installed, or else that of the enabled feature.
+///
+/// Unlike rustls, it installs nothing, and does not panic if both providers are compiled in.
 #[must_use]
-#[allow(deprecated, reason = "rustls 0.23.48 deprecates `ring` for its lack of post-quantum algorithms")]
-pub fn ring() -> Arc<CryptoProvider> {
-    Arc::new(rustls::crypto::ring::default_provider())
+#[allow(deprecated, reason = "rustls deprecates `ring` for its lack of post-quantum algorithms")]
+pub fn provider() -> Arc<CryptoProvider> {
+    if let Some(installed) = CryptoProvider::get_default() {
+        return Arc::clone(installed);
+    }
+
+    cfg_select! {
+        feature = "aws-lc-rs" => Arc::new(rustls::crypto::aws_lc_rs::default_provider()),
+        feature = "ring" => Arc::new(rustls::crypto::ring::default_provider()),
+        _ => compile_error!("TLS needs a crypto provider: enable `aws-lc-rs` or `ring` for each outbox crate"),
+    }
 }
 
 /// Starts a configuration that trusts only `roots`.
 ///
 /// # Errors
 /// Fails if the provider has no usable cipher suites.
-pub fn builder(
-    provider: Arc<CryptoProvider>,
-    roots: RootCertStore,
-) -> io::Result<ConfigBuilder<ClientConfig, WantsClientCert>> {
-    let builder = ClientConfig::builder_with_provider(provider)
+pub fn builder(roots: RootCertStore) -> io::Result<ConfigBuilder<ClientConfig, WantsClientCert>> {
+    let builder = ClientConfig::builder_with_provider(provider())
         .with_safe_default_protocol_versions()
         .map_err(io::Error::other)?;
     Ok(builder.with_root_certificates(roots))

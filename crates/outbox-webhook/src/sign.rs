@@ -2,7 +2,8 @@
 
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
-use ring::hmac;
+use hmac::{Hmac, KeyInit as _, Mac as _};
+use sha2::Sha256;
 
 /// The required prefix of a symmetric secret.
 const PREFIX: &str = "whsec_";
@@ -13,7 +14,7 @@ const MAX_KEYS: usize = 8;
 
 /// The signing keys. Deliberately does not implement `Debug`.
 #[derive(Clone)]
-pub(crate) struct Keys(Vec<hmac::Key>);
+pub(crate) struct Keys(Vec<Hmac<Sha256>>);
 
 impl Keys {
     /// Parses whitespace-separated secrets. Errors never include a secret.
@@ -34,16 +35,16 @@ impl Keys {
 }
 
 /// Signs `id.timestamp.body` with one key.
-fn signature(key: &hmac::Key, id: &str, timestamp: &str, body: &[u8]) -> String {
-    let mut context = hmac::Context::with_key(key);
+fn signature(key: &Hmac<Sha256>, id: &str, timestamp: &str, body: &[u8]) -> String {
+    let mut context = key.clone();
     for part in [id.as_bytes(), b".", timestamp.as_bytes(), b".", body] {
         context.update(part);
     }
 
-    format!("v1,{}", STANDARD.encode(context.sign()))
+    format!("v1,{}", STANDARD.encode(context.finalize().into_bytes()))
 }
 
-fn parse_key(secret: &str) -> Result<hmac::Key, String> {
+fn parse_key(secret: &str) -> Result<Hmac<Sha256>, String> {
     let encoded = secret.strip_prefix(PREFIX).ok_or_else(|| {
         format!("must begin with `{PREFIX}`: only symmetric secrets of Standard Webhooks are supported")
     })?;
@@ -55,7 +56,7 @@ fn parse_key(secret: &str) -> Result<hmac::Key, String> {
         return Err(format!("must contain a key of {min} to {max} bytes, got {}", key.len()));
     }
 
-    Ok(hmac::Key::new(hmac::HMAC_SHA256, &key))
+    Hmac::new_from_slice(&key).map_err(|error| error.to_string())
 }
 
 #[cfg(test)]

@@ -60,7 +60,7 @@ struct Cached {
 }
 
 fn load(files: &Files) -> io::Result<Tls> {
-    let mut config = files.load(outbox_tls::ring())?;
+    let mut config = files.load()?;
 
     let client_cert_requested = Arc::default();
     config.client_auth_cert_resolver = Arc::new(RecordingResolver {

@@ -7,10 +7,10 @@ use std::process::Command;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 
+use outbox_fixtures::certificates::{Authority, Validity};
 use outbox_fixtures::pubsub::{PROJECT, Topic, shared_url};
 use outbox_fixtures::tls::acceptor;
 use outbox_fixtures::webhook::{Options, Reply, serve};
-use outbox_testkit::certificates::{Authority, Validity};
 use outbox_testkit::services::{process, pubsub, require};
 use serde_json::{Value, json};
 use tempfile::TempDir;

@@ -2,7 +2,7 @@
 
 use std::process::Command;
 
-use outbox_testkit::certificates::Authority;
+use outbox_fixtures::certificates::Authority;
 
 use crate::fixtures::pages::{blocks, page};
 use crate::fixtures::relay::binary;

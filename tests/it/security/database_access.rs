@@ -3,7 +3,7 @@
 use std::fs;
 use std::process::{Output, Stdio};
 
-use outbox_testkit::certificates::{Authority, Validity};
+use outbox_fixtures::certificates::{Authority, Validity};
 use outbox_testkit::services::postgres::{Mode, Options};
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use tokio::net::{TcpListener, TcpStream};

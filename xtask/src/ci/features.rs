@@ -1,4 +1,4 @@
-//! Lints each published crate without features, and with each feature alone.
+//! Lints each published crate with each feature alone, beside a crypto provider if it needs one.
 
 use serde_json::Value;
 
@@ -13,8 +13,10 @@ pub(super) fn check() -> Outcome {
     {
         let name = package["name"].as_str().unwrap_or_default();
         let features = package["features"].as_object().into_iter().flatten().map(|(feature, _)| feature.as_str());
+        let has_tls = package["features"]["ring"].is_array();
         for feature in std::iter::once("").chain(features).filter(|feature| *feature != "default") {
-            clippy(&["-p", name, "--no-default-features", "--features", feature])?;
+            let provider = if has_tls && feature != "aws-lc-rs" { "ring" } else { "" };
+            clippy(&["-p", name, "--no-default-features", "--features", feature, "--features", provider])?;
         }
     }
     // The binary has code of its own for each of these features.

@@ -6,7 +6,7 @@ use outbox_services::install::POSTGRES_MAJORS;
 use outbox_services::orms;
 
 use super::features;
-use crate::cargo::{bin_dir, build_binaries, cargo, cargo_tool, clippy, execute, root, share_lock};
+use crate::cargo::{bin_dir, build_binaries, cargo, cargo_tool, clippy, execute, output, root, share_lock};
 use crate::{
     Outcome, brokers, chaos, chart, compat, demo, dist, drivers, error_text, fuzz, progress, scripts, test, tidy, words,
 };
@@ -53,7 +53,8 @@ pub(super) static FULL: &[Part] = &[
     // Building each crate from its package verifies that the package includes every file it needs.
     ("packages", || execute(cargo(&["package", "--allow-dirty", "--quiet"]).args(dist::package_arguments()))),
     ("install", || dist::install::run(&[])),
-    ("drivers", || drivers::run(&[]).and_then(|()| two_providers())),
+    ("drivers", || drivers::run(&[])),
+    ("providers", providers),
     ("go-producer", scripts::compile_go_producer),
     ("compat", || compat::run(&[])),
     ("chart", chart::check),
@@ -129,13 +130,23 @@ fn default_rustdoc() -> Outcome {
     execute(cargo(&["doc", "-p", "outbox-relay", "--no-deps"]).env("RUSTDOCFLAGS", "-D warnings"))
 }
 
-/// Builds and runs `tests/two-providers`, which is outside the workspace, with the workspace's dependency versions.
-fn two_providers() -> Outcome {
-    share_lock("tests/two-providers")?;
-    execute(&mut cargo(&["fmt", "--check", "--manifest-path", "tests/two-providers/Cargo.toml"]))?;
-    let mut run = cargo(&["run", "--manifest-path", "tests/two-providers/Cargo.toml"]);
-    // Share the workspace's target directory, so that common dependencies are compiled once.
-    execute(run.env("CARGO_TARGET_DIR", bin_dir().with_file_name("")))
+/// Runs `tests/providers` with each choice of crypto providers, and with the workspace's dependency versions.
+fn providers() -> Outcome {
+    const MANIFEST: &str = "--manifest-path=tests/providers/Cargo.toml";
+    share_lock("tests/providers")?;
+    execute(&mut cargo(&["fmt", "--check", MANIFEST]))?;
+
+    let tree = output(&mut cargo(&["tree", MANIFEST, "--features=ring", "--prefix=none"]))?;
+    if tree.contains("aws-lc") {
+        return Err("a service with the feature `ring` compiles aws-lc".into());
+    }
+
+    for features in ["defaults", "ring", "defaults,ring"] {
+        let mut run = cargo(&["run", MANIFEST, "--features", features]);
+        // Share the workspace's target directory, so that common dependencies are compiled once.
+        execute(run.env("CARGO_TARGET_DIR", bin_dir().with_file_name("")))?;
+    }
+    Ok(())
 }
 
 #[cfg(test)]

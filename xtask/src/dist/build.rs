@@ -21,7 +21,7 @@ impl Build {
     pub(super) fn new(broker: Option<&str>) -> Self {
         let enabled = broker.map_or_else(|| brokers::names().join(","), str::to_owned);
         Self {
-            features: format!("cli,traces,{enabled}"),
+            features: format!("aws-lc-rs,cli,traces,{enabled}"),
             commit: variable("OUTBOX_COMMIT").or_else(checked_out_commit),
         }
     }
@@ -84,7 +84,7 @@ mod tests {
 
     #[test]
     fn single_broker_build_enables_only_that_broker() {
-        assert_eq!(Build::new(Some("nats")).features(), "cli,traces,nats");
+        assert_eq!(Build::new(Some("nats")).features(), "aws-lc-rs,cli,traces,nats");
         let all = Build::new(None);
         assert!(all.features().contains(",rabbitmq,") && all.features().contains(",sqs,"));
     }

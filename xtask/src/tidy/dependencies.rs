@@ -16,9 +16,12 @@ struct Rule {
     remedy: &'static str,
 }
 
-/// Crates that no published crate may depend on: other crypto providers, system TLS libraries and test code.
-const ALWAYS_FORBIDDEN: [&str; 7] =
-    ["aws-lc-rs", "aws-lc-sys", "openssl-sys", "native-tls", "outbox-testkit", "outbox-services", "outbox-fixtures"];
+/// Crates that no published crate may depend on: system TLS libraries and test code.
+const ALWAYS_FORBIDDEN: [&str; 5] =
+    ["openssl-sys", "native-tls", "outbox-testkit", "outbox-services", "outbox-fixtures"];
+
+/// Every feature of the relay that brings a dependency, except the crypto providers.
+const WHOLE_RELAY: &str = "cli,traces,kafka,nats,pubsub,rabbitmq,redis,sns,sqs,webhook";
 
 /// Returns the crate, relay feature and client library of the PostgreSQL adapter and of each broker.
 fn adapters() -> impl Iterator<Item = (&'static str, &'static str, &'static str)> {
@@ -68,8 +71,7 @@ fn rules() -> Vec<Rule> {
             package: "outbox-relay",
             features: vec!["--all-features"],
             forbidden: ALWAYS_FORBIDDEN.to_vec(),
-            remedy: "the relay must have no crypto provider but `ring`, no system library and no test code: find the \
-                     dependent crate with `cargo tree -i`",
+            remedy: "the relay must have no system library and no test code: find the dependent with `cargo tree -i`",
         },
         Rule {
             package: "outbox-examples",
@@ -96,6 +98,14 @@ fn rules() -> Vec<Rule> {
             remedy: "the task runner must compile in seconds: keep drivers and runtimes out of it",
         },
     ];
+    let remedy = "the application chooses the crypto provider: forward the features `aws-lc-rs` and `ring`";
+    for (package, features) in [("outbox-relay", WHOLE_RELAY), ("outbox-consumer", "opentelemetry")] {
+        let with_ring = vec!["--no-default-features", "--features", "ring", "--features", features];
+        rules.push(Rule { package, features: with_ring, forbidden: vec!["aws-lc-*"], remedy });
+        rules.push(Rule { package, features: vec!["--features", features], forbidden: vec!["ring"], remedy });
+    }
+    rules.push(Rule { package: "outbox-testkit", features: vec!["--all-features"], forbidden: vec!["rustls"], remedy });
+
     for (adapter, feature, _) in adapters() {
         rules.push(Rule {
             package: adapter,

@@ -6,8 +6,8 @@ use krafka::admin::{
     AclBinding, AclFilter, AclResourceType, CreateAclsOptions, DeleteAclsOptions, DescribeAclsOptions,
 };
 use outbox_core::{ErrorKind, Outcome, Publisher};
+use outbox_fixtures::certificates::{Authority, Identity, Validity};
 use outbox_kafka::{KafkaConfig, SaslMechanism};
-use outbox_testkit::certificates::{Authority, Identity, Validity};
 use outbox_testkit::services::kafka::{Kafka, Options, Security};
 use outbox_testkit::services::require;
 use tempfile::TempDir;

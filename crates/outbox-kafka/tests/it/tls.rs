@@ -4,10 +4,10 @@ use std::path::PathBuf;
 use std::time::Duration;
 
 use outbox_core::{ErrorKind, Publisher};
+use outbox_fixtures::certificates::{Authority, Identity, Validity};
+use outbox_fixtures::crypto::InstalledProvider;
 use outbox_fixtures::tls::acceptor;
 use outbox_kafka::KafkaConfig;
-use outbox_testkit::certificates::{Authority, Identity, Validity};
-use outbox_testkit::crypto::InstalledProvider;
 use outbox_testkit::kafka_gateway::Gateway;
 use tempfile::TempDir;
 use tokio::io::AsyncWriteExt;

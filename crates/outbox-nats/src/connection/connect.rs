@@ -150,5 +150,5 @@ async fn tls_config(config: &NatsConfig) -> std::io::Result<async_nats::rustls::
     };
 
     let files = outbox_tls::Files { ca: config.ca_file.clone(), identity };
-    tokio::task::spawn_blocking(move || files.load_optional(outbox_tls::ring())).await?
+    tokio::task::spawn_blocking(move || files.load_optional()).await?
 }

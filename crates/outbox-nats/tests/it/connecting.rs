@@ -3,9 +3,9 @@
 use std::time::Duration;
 
 use outbox_core::{ErrorKind, Publisher};
+use outbox_fixtures::certificates::{Authority, Validity};
 use outbox_fixtures::nats::client;
 use outbox_nats::{NatsConfig, NatsPublisher};
-use outbox_testkit::certificates::{Authority, Validity};
 use outbox_testkit::services::nats::{Options, Tls, Version};
 
 use crate::fixture::{

@@ -1,8 +1,8 @@
 //! ACL logins, permissions and TLS.
 
 use outbox_core::{ErrorKind, Publisher};
+use outbox_fixtures::certificates::{Authority, Validity};
 use outbox_fixtures::redis::{private_server, private_server_with};
-use outbox_testkit::certificates::{Authority, Validity};
 use outbox_testkit::proxy::FaultProxy;
 use outbox_testkit::services::redis::{Options, Tls};
 

@@ -3,7 +3,8 @@
 use std::fmt;
 use std::sync::Arc;
 
-use ring::hmac;
+use hmac::{Hmac, KeyInit as _, Mac as _};
+use sha2::Sha256;
 use subtle::ConstantTimeEq as _;
 
 /// The minimum token length, which rejects tokens that are easy to guess.
@@ -53,10 +54,10 @@ impl Token {
         self.current().is_ok_and(|text| text.as_bytes().ct_eq(offered).into())
     }
 
-    /// The key that signs console sessions; `None` while the source fails.
-    pub(crate) fn signing_key(&self) -> Option<hmac::Key> {
-        let text = self.current().ok()?;
-        Some(hmac::Key::new(hmac::HMAC_SHA256, text.as_bytes()))
+    /// Signs the claims of a console session; `None` while the source fails.
+    pub(crate) fn sign(&self, claims: &str) -> Option<Hmac<Sha256>> {
+        let key = Hmac::<Sha256>::new_from_slice(self.current().ok()?.as_bytes()).ok()?;
+        Some(key.chain_update(claims))
     }
 }
 

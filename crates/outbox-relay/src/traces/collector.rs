@@ -49,8 +49,8 @@ impl Collector {
     /// Creates the client without connecting.
     pub(super) fn new(target: Target, lost: Arc<AtomicU64>) -> io::Result<Self> {
         let tls = match target.roots.clone() {
-            Some(roots) => outbox_tls::builder(outbox_tls::ring(), roots)?.with_no_client_auth(),
-            None => outbox_tls::Files::default().load(outbox_tls::ring())?,
+            Some(roots) => outbox_tls::builder(roots)?.with_no_client_auth(),
+            None => outbox_tls::Files::default().load()?,
         };
 
         let connector = HttpsConnectorBuilder::new().with_tls_config(tls).https_or_http().enable_http1().build();

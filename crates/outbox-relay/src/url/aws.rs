@@ -12,6 +12,12 @@ use aws_credential_types::provider::{ProvideCredentials, future};
 use aws_smithy_http_client::tls::{self, rustls_provider::CryptoMode};
 use outbox_core::unstable::{causes, join_causes};
 
+const CRYPTO: CryptoMode = cfg_select! {
+    feature = "aws-lc-rs" => CryptoMode::AwsLc,
+    feature = "ring" => CryptoMode::Ring,
+    _ => compile_error!("TLS needs a crypto provider: enable `aws-lc-rs` or `ring` for each outbox crate"),
+};
+
 /// Tries the environment, profile, web identity, container and instance metadata, in that order.
 ///
 /// Each load builds a new chain, because a chain reads the profile files only once. The first load is for the first
@@ -28,7 +34,7 @@ impl AwsCredentials {
     }
 
     async fn load(&self) -> Result<Credentials, CredentialsError> {
-        let provider = tls::Provider::Rustls(CryptoMode::Ring);
+        let provider = tls::Provider::Rustls(CRYPTO);
         let client = aws_smithy_http_client::Builder::new().tls_provider(provider).build_https();
         let config = ProviderConfig::default().with_http_client(client);
 

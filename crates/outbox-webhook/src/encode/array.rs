@@ -8,7 +8,7 @@ use hyper::header::HeaderValue;
 use outbox_core::unstable::write_batch_element;
 use outbox_core::wire::{Format, Message};
 use outbox_core::{Envelope, PublishError};
-use ring::digest;
+use sha2::{Digest as _, Sha256};
 
 use super::{ATTRIBUTE_PREFIX, EncodeSettings, Outgoing, WEBHOOK_ID, check_body_size, request_for};
 
@@ -70,7 +70,7 @@ pub(crate) fn encode_element<'a>(event: &'a Envelope, settings: &EncodeSettings)
 /// Joins elements that [can share a request](Element::can_share_request). There must be at least one.
 pub(crate) fn encode_array(elements: &[&Element<'_>]) -> Outgoing {
     let mut body = Vec::with_capacity(1 + elements.iter().map(|element| element.bytes()).sum::<usize>());
-    let mut event_ids = digest::Context::new(&digest::SHA256);
+    let mut event_ids = Sha256::new();
     for element in elements {
         body.push(if body.is_empty() { b'[' } else { b',' });
         body.extend_from_slice(&element.request.body);
@@ -78,7 +78,7 @@ pub(crate) fn encode_array(elements: &[&Element<'_>]) -> Outgoing {
     }
     body.push(b']');
 
-    let id = format!("batch_{}", URL_SAFE_NO_PAD.encode(&event_ids.finish().as_ref()[..ID_HASH_BYTES]));
+    let id = format!("batch_{}", URL_SAFE_NO_PAD.encode(&event_ids.finalize()[..ID_HASH_BYTES]));
     let first = &elements[0].request;
     let mut headers = first.headers.clone();
     // The ID has only letters, digits, `-` and `_`.

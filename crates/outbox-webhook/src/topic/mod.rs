@@ -16,6 +16,7 @@ use std::net::IpAddr;
 use hyper::Uri;
 use hyper::http::uri::{Authority, PathAndQuery, Scheme};
 use outbox_core::Envelope;
+use sha2::{Digest as _, Sha256};
 use tokio_rustls::rustls::pki_types::ServerName;
 
 use self::placeholder::Placeholder;
@@ -119,8 +120,8 @@ impl Endpoint {
     /// The query is left out, because it often holds a token that is rotated.
     pub(crate) fn identity(&self) -> String {
         let path = self.literals().collect::<Vec<_>>().join("{}");
-        let hash = ring::digest::digest(&ring::digest::SHA256, path.as_bytes());
-        let short = hash.as_ref().iter().take(3).fold(0_u32, |short, byte| (short << 8) | u32::from(*byte));
+        let hash = Sha256::digest(path);
+        let short = hash.iter().take(3).fold(0_u32, |short, byte| (short << 8) | u32::from(*byte));
         format!("{} path #{short:06x}", self.origin())
     }
 

@@ -8,7 +8,7 @@ use async_trait::async_trait;
 use base64::prelude::{BASE64_STANDARD, Engine as _};
 use outbox_core::unstable::write_json_object;
 use outbox_core::{Capabilities, Envelope, Publisher};
-use outbox_testkit::certificates::{Authority, Validity};
+use outbox_fixtures::certificates::{Authority, Validity};
 use outbox_testkit::proxy::{FaultProxy, Mode};
 use outbox_testkit::publisher_suite::{Arrived, Fault, PublisherHarness};
 use outbox_webhook::{DEFAULT_MAX_IN_FLIGHT, WebhookConfig, WebhookPublisher};

@@ -5,7 +5,7 @@ use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use outbox_core::{ErrorKind, Publisher};
-use outbox_testkit::certificates::{Authority, Validity};
+use outbox_fixtures::certificates::{Authority, Validity};
 use outbox_webhook::{PlainHttp, WebhookConfig, WebhookPublisher};
 use tokio::io::{AsyncBufReadExt as _, AsyncWriteExt as _, BufReader, copy_bidirectional};
 use tokio::net::{TcpListener, TcpStream};

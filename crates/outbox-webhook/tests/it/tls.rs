@@ -4,7 +4,8 @@ use std::path::PathBuf;
 use std::time::Duration;
 
 use outbox_core::{ErrorKind, Publisher};
-use outbox_testkit::certificates::{Authority, Identity, Validity};
+use outbox_fixtures::certificates::{Authority, Identity, Validity};
+use outbox_fixtures::crypto::InstalledProvider;
 use outbox_testkit::proxy::{FaultProxy, Mode};
 use outbox_webhook::{WebhookConfig, WebhookPublisher};
 use tempfile::TempDir;
@@ -133,23 +134,15 @@ async fn stalled_or_failed_handshake_is_reported_as_unavailable() {
     assert_refused(short, &plain, "no connection to localhost within 500ms").await;
 }
 
-/// The publisher always uses `ring`, whether or not the process has a default crypto provider.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn process_default_crypto_provider_is_ignored() {
-    use tokio_rustls::rustls::crypto::CryptoProvider;
+async fn crypto_provider_of_the_application_is_used_and_none_is_installed() {
     let (authority, files) = (Authority::new(), Files::new());
     let receiver = Receiver::start_tls(&authority.issue("localhost", Validity::Valid), None).await;
     let ca = files.write("ca.pem", &authority.pem());
     let config = config(receiver.url("/")).with_ca_file(ca);
     publish_one(&WebhookPublisher::connect(config.clone()).unwrap(), &event(1)).await.unwrap();
-    assert!(CryptoProvider::get_default().is_none(), "the publisher must not install a provider");
 
-    // Install a provider without cipher suites, so that any handshake that used it would fail.
-    let useless = CryptoProvider {
-        cipher_suites: Vec::new(),
-        kx_groups: Vec::new(),
-        ..CryptoProvider::clone(&outbox_tls::ring())
-    };
-    useless.install_default().unwrap();
+    let provider = InstalledProvider::install();
     publish_one(&WebhookPublisher::connect(config).unwrap(), &event(2)).await.unwrap();
+    assert!(provider.was_used());
 }

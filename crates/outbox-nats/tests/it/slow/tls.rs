@@ -3,10 +3,10 @@
 use std::time::Duration;
 
 use outbox_core::{ErrorKind, Publisher};
+use outbox_fixtures::certificates::{Authority, Identity, Validity};
+use outbox_fixtures::crypto::InstalledProvider;
 use outbox_fixtures::wait::guarded;
 use outbox_nats::{NatsConfig, NatsPublisher};
-use outbox_testkit::certificates::{Authority, Identity, Validity};
-use outbox_testkit::crypto::InstalledProvider;
 use outbox_testkit::services::nats::{Nats, Options, Tls, Version};
 use outbox_testkit::services::process::free_port;
 use tokio::io::{AsyncBufReadExt as _, AsyncReadExt as _, AsyncWriteExt as _, BufReader, copy_bidirectional};
@@ -93,9 +93,9 @@ async fn mutual_tls_requires_a_trusted_client_certificate() {
     assert_unavailable(config.with_client_certificate(&cert, &ca), "no private key in PEM").await;
 }
 
-/// The process-wide crypto provider belongs to the application. The publisher always uses a private one.
+/// The process-wide crypto provider belongs to the application.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn publisher_neither_uses_nor_installs_a_global_crypto_provider() {
+async fn crypto_provider_of_the_application_is_used_and_none_is_installed() {
     let authority = Authority::new();
     let server = tls_server(Version::New, authority.issue("localhost", Validity::Valid), None);
     let config = new_config(server.url(), "x").with_ca_file(file(&server, "ca.pem", &authority.pem()));
@@ -107,7 +107,7 @@ async fn publisher_neither_uses_nor_installs_a_global_crypto_provider() {
     assert_connects().await;
     let provider = InstalledProvider::install();
     assert_connects().await;
-    assert!(!provider.was_used());
+    assert!(provider.was_used());
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]

@@ -111,7 +111,7 @@ async fn handshake(
 /// Builds the TLS settings. The standard verifier of rustls checks both the certificate and the host name, so the
 /// weaker values of `sslmode` need a custom [`Verifier`].
 fn client_config(mode: PgSslMode, credentials: &Credentials) -> Result<ClientConfig> {
-    let provider = outbox_tls::ring();
+    let provider = outbox_tls::provider();
     let roots = trusted_roots(mode, credentials)?;
     let verifier = Verifier { mode, roots, algorithms: provider.signature_verification_algorithms };
     let builder = ClientConfig::builder_with_provider(provider)
@@ -201,7 +201,7 @@ impl ServerCertVerifier for Verifier {
 
 #[cfg(test)]
 mod tests {
-    use outbox_testkit::certificates::{Authority, Validity};
+    use outbox_fixtures::certificates::{Authority, Validity};
     use rustls::pki_types::pem::PemObject as _;
 
     use super::*;
@@ -219,7 +219,7 @@ mod tests {
         ] {
             let mut roots = RootCertStore::empty();
             roots.add_parsable_certificates(outbox_tls::certificates(trusted.pem().as_bytes()).unwrap());
-            let algorithms = outbox_tls::ring().signature_verification_algorithms;
+            let algorithms = outbox_tls::provider().signature_verification_algorithms;
             let (verifier, name) = (Verifier { mode, roots, algorithms }, "db".try_into().unwrap());
             let accepts =
                 |certificate| verifier.verify_server_cert(certificate, &[], &name, &[], UnixTime::now()).is_ok();

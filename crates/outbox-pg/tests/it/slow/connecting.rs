@@ -4,9 +4,9 @@ use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use outbox_core::{SecretSource, Selection, Store as _};
+use outbox_fixtures::certificates::{Authority, Identity, Validity};
 use outbox_fixtures::wait::until;
 use outbox_pg::{PasswordSource, PgConfig, PgStore};
-use outbox_testkit::certificates::{Authority, Identity, Validity};
 use outbox_testkit::proxy::{FaultProxy, Mode};
 use outbox_testkit::services::postgres::{self, Options};
 

@@ -5,9 +5,9 @@ use std::path::PathBuf;
 use std::time::Duration;
 
 use outbox_core::{ErrorKind, Publisher};
+use outbox_fixtures::certificates::{Authority, Identity, Validity};
+use outbox_fixtures::crypto::InstalledProvider;
 use outbox_rabbitmq::{RabbitMqConfig, RabbitMqPublisher};
-use outbox_testkit::certificates::{Authority, Identity, Validity};
-use outbox_testkit::crypto::InstalledProvider;
 use outbox_testkit::services::rabbitmq::{ClientCertificates, RabbitMq, Tls};
 use outbox_testkit::services::require;
 use tempfile::TempDir;

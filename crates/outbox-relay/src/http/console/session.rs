@@ -13,7 +13,7 @@ use axum::http::header::{COOKIE, HOST, ORIGIN};
 use axum::http::{HeaderMap, StatusCode};
 use base64::Engine as _;
 use base64::prelude::BASE64_URL_SAFE_NO_PAD as BASE64;
-use ring::hmac;
+use hmac::Mac as _;
 
 use crate::admin::token::Token;
 use crate::http::api::{Access, ApiError, Role};
@@ -70,7 +70,7 @@ pub(super) fn new_cookie(
     let (_, token) = access.find_token(|token| token.is(offered.as_bytes()))?;
 
     let claims = format!("{}.{}", unix_seconds(now + LIFETIME), BASE64.encode(name));
-    let signature = BASE64.encode(hmac::sign(&token.signing_key()?, claims.as_bytes()));
+    let signature = BASE64.encode(token.sign(&claims)?.finalize().into_bytes());
     Some(format!("{}={claims}.{signature}; {ATTRIBUTES}", cookie_name(headers)))
 }
 
@@ -136,7 +136,7 @@ fn verify(access: &Access<'_>, session: &str, now: SystemTime) -> Option<User> {
 }
 
 fn has_signed(token: &Token, claims: &str, signature: &[u8]) -> bool {
-    token.signing_key().is_some_and(|key| hmac::verify(&key, claims.as_bytes(), signature).is_ok())
+    token.sign(claims).is_some_and(|expected| expected.verify_slice(signature).is_ok())
 }
 
 fn unix_seconds(time: SystemTime) -> u64 {

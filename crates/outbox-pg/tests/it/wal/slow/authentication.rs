@@ -4,8 +4,8 @@ use std::fs;
 use std::os::unix::fs::{MetadataExt as _, PermissionsExt as _, chown};
 use std::path::PathBuf;
 
+use outbox_fixtures::certificates::{Authority, Validity};
 use outbox_pg::{SchemaName, migrate};
-use outbox_testkit::certificates::{Authority, Validity};
 use outbox_testkit::services::postgres::Mode;
 
 use crate::wal::fixture::{Fixture, TABLE, insert, logical};

@@ -6,7 +6,6 @@ use std::path::Path;
 
 use base64::prelude::{BASE64_STANDARD, Engine as _};
 use outbox_tls::text;
-use ring::rand::SystemRandom;
 use serde_json::Value;
 
 use crate::admin::failure::CommandError;
@@ -157,9 +156,9 @@ pub(super) fn create_signing_secret(path: &Path) -> Result<(), CommandError> {
 }
 
 fn random_bytes() -> Result<[u8; 32], CommandError> {
-    let random = ring::rand::generate::<[u8; 32]>(&SystemRandom::new())
-        .map_err(|_| CommandError::Failed("cannot generate a secret: the system has no random numbers".to_owned()))?;
-    Ok(random.expose())
+    let mut bytes = [0; 32];
+    getrandom::fill(&mut bytes).map_err(|error| CommandError::Failed(format!("cannot generate a secret: {error}")))?;
+    Ok(bytes)
 }
 
 /// Creates a file that only its owner can read, since it may hold credentials.

@@ -8,8 +8,8 @@ use std::process::Stdio;
 use std::sync::{Arc, mpsc};
 use std::thread;
 
+use outbox_fixtures::certificates::{Authority, Identity, Validity};
 use outbox_fixtures::wait::block_until;
-use outbox_testkit::certificates::{Authority, Identity, Validity};
 use outbox_tls::rustls::server::WebPkiClientVerifier;
 use outbox_tls::rustls::{ServerConfig, ServerConnection, StreamOwned};
 use tempfile::TempDir;
@@ -182,11 +182,12 @@ enum Protocol {
 /// Presents `identity`, and requires a client certificate from `ca`.
 fn server_config(ca: &str, identity: &Identity) -> Arc<ServerConfig> {
     let roots = outbox_tls::ca_certificates(Path::new("ca.pem"), ca.as_bytes()).unwrap();
-    let verifier = WebPkiClientVerifier::builder_with_provider(Arc::new(roots), outbox_tls::ring()).build().unwrap();
+    let verifier =
+        WebPkiClientVerifier::builder_with_provider(Arc::new(roots), outbox_tls::provider()).build().unwrap();
     let chain = outbox_tls::certificates(identity.cert_pem.as_bytes()).unwrap();
     let key = outbox_tls::private_key(identity.key_pem.as_bytes()).unwrap();
 
-    let builder = ServerConfig::builder_with_provider(outbox_tls::ring()).with_safe_default_protocol_versions();
+    let builder = ServerConfig::builder_with_provider(outbox_tls::provider()).with_safe_default_protocol_versions();
     let mut config = builder.unwrap().with_client_cert_verifier(verifier).with_single_cert(chain, key).unwrap();
     // Sending them would fail the handshake with a client that has already left.
     config.send_tls13_tickets = 0;

@@ -13,9 +13,9 @@ use std::thread;
 
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
+use outbox_fixtures::certificates::{Authority, Validity};
 use outbox_fixtures::tier;
 use outbox_fixtures::wait::{block_until, block_until_rows, guard};
-use outbox_testkit::certificates::{Authority, Validity};
 use outbox_testkit::services::postgres::TestDb;
 use serde_json::{Value, json};
 
