@@ -36,10 +36,6 @@ mod testing {}
 mod embedding {}
 
 #[cfg(all(doctest, feature = "manual"))]
-#[doc = include_str!("../../docs/guides/extending.md")]
-mod extending {}
-
-#[cfg(all(doctest, feature = "manual"))]
 #[doc = include_str!("../../docs/guides/queued-destinations.md")]
 mod queued_destinations {}
 

@@ -22,7 +22,7 @@ use crate::runs::Runs;
 ///
 /// While an event is retried or blocked, the later events of its aggregate wait.
 ///
-/// Errors count the same when they are wrapped, for example by `anyhow` or `thiserror`.
+/// Errors count the same when they are wrapped, for example by `anyhow` or as a `#[source]` of `thiserror`.
 ///
 /// A handler can run more than once for an event; only its transaction is exactly once. For an external call, pass the
 /// event ID as an idempotency key, or [enqueue](Self::outbox) an event. Never send `COMMIT` or `ROLLBACK`.

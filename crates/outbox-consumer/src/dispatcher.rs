@@ -18,7 +18,7 @@ use std::fmt;
 use std::sync::Arc;
 
 use async_trait::async_trait;
-use outbox_core::{Capabilities, Envelope, Outcome, PublishError, PublishReport, Publisher};
+use outbox_core::{CallMode, Capabilities, Envelope, Outcome, PublishError, PublishReport, Publisher, RequestLimits};
 use outbox_relay::GroupRules as _;
 use outbox_relay::source::Admission as _;
 use tokio::time::Instant;
@@ -151,7 +151,7 @@ impl<S: Send + Sync + 'static> Publisher for Dispatcher<S> {
     fn capabilities(&self) -> Capabilities {
         let total = self.concurrency;
         let per_type = if self.type_record.handled().len() == 1 { total } else { (total * 3 / 4).max(1) };
-        Capabilities::CAUTIOUS.with_max_requests(total).with_max_requests_per_topic(per_type).with_handlers_as_topics()
+        Capabilities::CAUTIOUS.with_calls(CallMode::Handlers(RequestLimits::new(total).with_per_topic(per_type)))
     }
 
     fn topic<'a>(&'a self, event: &'a Envelope) -> Cow<'a, str> {
@@ -180,20 +180,14 @@ impl<S: Send + Sync + 'static> Publisher for Dispatcher<S> {
         report
     }
 
-    fn can_batch_in_order(&self, event: &Envelope) -> bool {
+    fn accepts_ordered_batches(&self, event: &Envelope) -> bool {
         self.chains.of(event).is_some_and(|chain| chain.shares_transactions())
-    }
-
-    async fn publish_in_order(&self, events: &[Envelope]) -> PublishReport {
-        self.publish(events).await
     }
 
     async fn check(&self) -> Result<(), PublishError> {
         let (tx, _host) = self.database.transactions.pool.begin().await.map_err(unavailable)?;
         tx.rollback().await.map_err(unavailable)
     }
-
-    async fn close(&self) {}
 }
 
 impl<S> fmt::Debug for Dispatcher<S> {

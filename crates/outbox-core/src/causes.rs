@@ -1,5 +1,6 @@
-//! Prints an error with its causes.
+//! Prints an error with its causes, or a panic.
 
+use std::any::Any;
 use std::error::Error;
 
 /// Iterates over an error and its sources.
@@ -20,4 +21,15 @@ pub fn join_causes(messages: impl Iterator<Item = impl ToString>) -> String {
     }
 
     joined
+}
+
+/// Returns the message of a caught panic.
+pub fn panic_text(panic: &(dyn Any + Send)) -> String {
+    if let Some(text) = panic.downcast_ref::<&str>() {
+        (*text).to_owned()
+    } else if let Some(text) = panic.downcast_ref::<String>() {
+        text.clone()
+    } else {
+        "no message".to_owned()
+    }
 }

@@ -6,8 +6,7 @@ use parking_lot::Mutex;
 
 use crate::{ErrorKind, PublishError};
 
-/// Counts the outcomes at one named destination. See
-/// [`Publisher::destination_stats`](crate::Publisher::destination_stats).
+/// Counts the outcomes at one named destination of a fan-out.
 #[derive(Debug)]
 pub struct DestinationStats {
     name: String,

@@ -42,6 +42,8 @@ pub struct Envelope {
     pub created_at: SystemTime,
     /// The number of this attempt, from 1. A failure that uses no attempt, such as an outage, does not raise it.
     pub attempt: u32,
+    /// What the publish call that has this event requires. The relay sets it; read it with [`BatchOrder::of`].
+    pub batch_order: BatchOrder,
     /// The names of the headers that a message template has set. Empty in a stored event.
     pub(crate) route_headers: Vec<String>,
     pub(crate) send_scope: SendScope,
@@ -64,6 +66,7 @@ impl Envelope {
             headers,
             created_at: SystemTime::UNIX_EPOCH,
             attempt: 1,
+            batch_order: BatchOrder::Any,
             route_headers: Vec::new(),
             send_scope: SendScope::default(),
         }
@@ -143,7 +146,7 @@ impl Envelope {
     }
 }
 
-/// Ignores [`attempt`](Envelope::attempt), so all deliveries of an event are equal.
+/// Ignores [`attempt`](Envelope::attempt) and `batch_order`, so all deliveries of an event are equal.
 impl PartialEq for Envelope {
     fn eq(&self, other: &Self) -> bool {
         // The pattern names every field, so that a new one cannot be forgotten here.
@@ -157,6 +160,7 @@ impl PartialEq for Envelope {
             headers,
             created_at,
             attempt: _,
+            batch_order: _,
             route_headers: _,
             send_scope: _,
         } = self;
@@ -169,6 +173,28 @@ impl PartialEq for Envelope {
             && *event_type == other.event_type
             && *payload == other.payload
             && *headers == other.headers
+    }
+}
+
+/// The order in which the events of a batch must be stored.
+///
+/// It travels in [`Envelope::batch_order`], so it reaches the publisher through wrappers that copy or filter events.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum BatchOrder {
+    /// No event depends on another.
+    Any,
+    /// An *ordered batch*. The broker must store a prefix of each aggregate's events: never a later one without all
+    /// earlier ones, whatever fails. If the publisher cannot ensure that for an event, it
+    /// [defers](crate::PublishError::deferred) it.
+    PerAggregate,
+}
+
+impl BatchOrder {
+    /// Returns the order that these events require.
+    #[must_use]
+    pub fn of(events: &[Envelope]) -> Self {
+        let is_ordered = events.iter().any(|event| event.batch_order == Self::PerAggregate);
+        if is_ordered { Self::PerAggregate } else { Self::Any }
     }
 }
 
@@ -228,6 +254,7 @@ mod tests {
             headers: [(text.to_owned(), text.to_owned())].into(),
             created_at: SystemTime::UNIX_EPOCH,
             attempt: 1,
+            batch_order: BatchOrder::Any,
             route_headers: Vec::new(),
             send_scope: SendScope::default(),
         };

@@ -4,7 +4,6 @@
 //! - If the event is at fault, it waits for a retry, and only its aggregate waits with it.
 //! - Otherwise the relay pauses the event's topic or the whole destination, and sends probes to test for recovery.
 
-use std::cell::RefCell;
 use std::error::Error;
 use std::fmt;
 use std::num::NonZeroU32;
@@ -35,7 +34,12 @@ const TRUNCATION_SUFFIX: &str = "...";
 /// There are two exceptions. If the error is [ambiguous](Self::ambiguous), the outcomes of other events decide what is
 /// at fault. If the event is [deferred](Self::deferred), nothing has failed, and the relay just offers it again.
 #[derive(Debug, Clone)]
-pub struct PublishError {
+pub struct PublishError(Failure);
+
+/// The content of a [`PublishError`], which is also its `source`. Wrappers such as `anyhow` hide the error that they
+/// wrap from `downcast_ref`, but not its source.
+#[derive(Debug, Clone)]
+struct Failure {
     kind: ErrorKind,
     detail: String,
     source: Option<Arc<dyn Error + Send + Sync>>,
@@ -45,18 +49,21 @@ pub struct PublishError {
     topic: Option<String>,
     /// Only for a fan-out: the event's topic at the one destination that has failed.
     destination_topic: Option<Box<str>>,
-    /// The response does not show whether the event, its topic or the destination is at fault.
-    is_ambiguous: bool,
-    /// Nothing failed. The publisher held the event back to keep its aggregate in order; see [`Self::deferred`].
-    is_deferred: bool,
-    /// See [`Self::deadlocked`].
-    is_deadlock: bool,
-    /// See [`Self::dead_letter`].
-    is_dead_letter: bool,
+    handling: Handling,
     /// Overrides the route's backoff.
     retry_delay: Option<Duration>,
     /// Overrides the route's limit on attempts.
     max_attempts: Option<NonZeroU32>,
+}
+
+/// Whether the relay reacts as the kind says. Each other variant has a method of [`PublishError`] that explains it.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+enum Handling {
+    ByKind,
+    Ambiguous,
+    Deferred,
+    Deadlocked,
+    DeadLetter,
 }
 
 struct PrivateText {
@@ -76,23 +83,24 @@ impl PublishError {
     ///
     /// Control characters become spaces and the text is cut at 4 KiB, the limit of the table's column.
     pub fn new(kind: ErrorKind, detail: impl Into<String>) -> Self {
-        Self {
+        Self::with_handling(kind, Handling::ByKind, detail.into())
+    }
+
+    fn with_handling(kind: ErrorKind, handling: Handling, detail: String) -> Self {
+        Self(Failure {
             kind,
-            detail: sanitize(detail.into(), MAX_ERROR_BYTES),
+            detail: sanitize(detail, MAX_ERROR_BYTES),
             source: None,
             private: None,
             topic: None,
             destination_topic: None,
-            is_ambiguous: false,
-            is_deferred: false,
-            is_deadlock: false,
-            is_dead_letter: false,
+            handling,
             retry_delay: None,
             max_attempts: None,
-        }
+        })
     }
 
-    /// Creates the error for an event of an [ordered batch](crate::Publisher::publish_in_order) that was not sent. The
+    /// Creates the error for an event of an [ordered batch](crate::BatchOrder::PerAggregate) that was not sent. The
     /// publisher has held it back, because the broker could otherwise store it without the aggregate's previous event.
     /// The relay offers it again immediately, without counting an attempt or pausing anything.
     ///
@@ -100,7 +108,7 @@ impl PublishError {
     /// an ordinary `Unavailable` failure.
     #[must_use]
     pub fn deferred() -> Self {
-        Self { is_deferred: true, ..Self::new(ErrorKind::Unavailable, "not sent behind an earlier event") }
+        Self::with_handling(ErrorKind::Unavailable, Handling::Deferred, "not sent behind an earlier event".to_owned())
     }
 
     /// Like [`deferred`](Self::deferred), for the first event of a batch handler's call that has deadlocked. The relay
@@ -108,19 +116,19 @@ impl PublishError {
     #[doc(hidden)]
     #[must_use]
     pub fn deadlocked() -> Self {
-        Self { is_deadlock: true, ..Self::deferred() }
+        Self(Failure { handling: Handling::Deadlocked, ..Self::deferred().0 })
     }
 
     /// Creates an [`ErrorKind::Rejected`] error for an event that its aggregate can do without. The event becomes a
     /// dead letter and later events pass it, unless the route's `on_dead` is explicitly set to `block`.
     pub fn dead_letter(detail: impl Into<String>) -> Self {
-        Self { is_dead_letter: true, ..Self::new(ErrorKind::Rejected, detail) }
+        Self::with_handling(ErrorKind::Rejected, Handling::DeadLetter, detail.into())
     }
 
     /// Attaches the underlying cause.
     #[must_use]
     pub fn with_source(mut self, source: impl Error + Send + Sync + 'static) -> Self {
-        self.source = Some(Arc::new(source));
+        self.0.source = Some(Arc::new(source));
         self
     }
 
@@ -144,7 +152,7 @@ impl PublishError {
     #[doc(hidden)]
     #[must_use]
     pub fn concealed(self, summary: &str) -> Self {
-        if self.private.is_some() {
+        if self.0.private.is_some() {
             return self;
         }
 
@@ -154,7 +162,7 @@ impl PublishError {
 
     fn with_private_text(self, text: String, may_be_logged: bool) -> Self {
         let text = sanitize(text, MAX_ERROR_BYTES);
-        Self { private: Some(Arc::new(PrivateText { text, may_be_logged })), ..self }
+        Self(Failure { private: Some(Arc::new(PrivateText { text, may_be_logged })), ..self.0 })
     }
 
     /// Names the topic that the failure concerns. The table at [`PublishError`] has the effect for each kind.
@@ -167,19 +175,20 @@ impl PublishError {
     /// The topic must match what [`Publisher::topic`](crate::Publisher::topic) returns for the event.
     #[must_use]
     pub fn with_topic(mut self, topic: impl Into<String>) -> Self {
-        self.topic = Some(topic.into());
+        self.0.topic = Some(topic.into());
         self
     }
 
     /// Only for a *fan-out*, a publisher that sends each event to several destinations. If exactly one of them has
-    /// failed, pass its entry in [`Publisher::destination_topics`](crate::Publisher::destination_topics).
+    /// failed, pass the event's topic there.
     ///
     /// This pauses nothing. It selects the events with which the relay compares an [ambiguous](Self::ambiguous)
     /// failure. If an event goes to Kafka and to a webhook, and only the webhook fails, those are the other events with
     /// the same topic at the webhook.
+    #[doc(hidden)]
     #[must_use]
     pub fn with_destination_topic(mut self, topic: &str) -> Self {
-        self.destination_topic = Some(topic.into());
+        self.0.destination_topic = Some(topic.into());
         self
     }
 
@@ -191,7 +200,9 @@ impl PublishError {
     /// - [`ErrorKind::Unconfirmed`], if only this event's request failed, and not a connection that others share.
     #[must_use]
     pub const fn ambiguous(mut self) -> Self {
-        self.is_ambiguous = true;
+        if matches!(self.0.handling, Handling::ByKind) {
+            self.0.handling = Handling::Ambiguous;
+        }
         self
     }
 
@@ -199,7 +210,7 @@ impl PublishError {
     /// is not sent sooner as a probe. If the failure pauses a topic, the topic is not probed sooner either.
     #[must_use]
     pub const fn with_retry_delay(mut self, delay: Duration) -> Self {
-        self.retry_delay = Some(delay);
+        self.0.retry_delay = Some(delay);
         self
     }
 
@@ -209,7 +220,7 @@ impl PublishError {
     #[doc(hidden)]
     #[must_use]
     pub const fn with_max_attempts(mut self, attempts: u32) -> Self {
-        self.max_attempts = NonZeroU32::new(attempts);
+        self.0.max_attempts = NonZeroU32::new(attempts);
         self
     }
 
@@ -217,7 +228,7 @@ impl PublishError {
     /// classification and the [response body](Self::with_response_body).
     #[must_use]
     pub fn with_detail(self, detail: impl Into<String>) -> Self {
-        Self { detail: sanitize(detail.into(), MAX_ERROR_BYTES), source: None, ..self }
+        Self(Failure { detail: sanitize(detail.into(), MAX_ERROR_BYTES), source: None, ..self.0 })
     }
 
     /// Changes the kind, and removes the rest of the classification.
@@ -225,79 +236,78 @@ impl PublishError {
     #[must_use]
     pub fn reclassified(self, kind: ErrorKind) -> Self {
         let plain = Self::new(kind, self.report());
-        Self { private: self.private, ..plain }
+        Self(Failure { private: self.0.private, ..plain.0 })
     }
 
     /// Returns the error kind.
     #[must_use]
     pub const fn kind(&self) -> ErrorKind {
-        self.kind
+        self.0.kind
     }
 
     /// The topic at fault; `None` means the whole destination.
     #[must_use]
     pub fn topic(&self) -> Option<&str> {
-        self.topic.as_deref()
+        self.0.topic.as_deref()
     }
 
     /// Returns the value of [`with_destination_topic`](Self::with_destination_topic).
+    #[doc(hidden)]
     #[must_use]
     pub fn destination_topic(&self) -> Option<&str> {
-        self.destination_topic.as_deref()
+        self.0.destination_topic.as_deref()
     }
 
     /// Whether the error is [ambiguous](Self::ambiguous).
     #[must_use]
     pub const fn is_ambiguous(&self) -> bool {
-        self.is_ambiguous
+        matches!(self.0.handling, Handling::Ambiguous)
     }
 
     /// Whether the error is [deferred](Self::deferred).
     #[must_use]
     pub const fn is_deferred(&self) -> bool {
-        self.is_deferred
+        matches!(self.0.handling, Handling::Deferred | Handling::Deadlocked)
     }
 
     /// Whether the error comes from [`dead_letter`](Self::dead_letter).
     #[must_use]
     pub const fn is_dead_letter(&self) -> bool {
-        self.is_dead_letter
+        matches!(self.0.handling, Handling::DeadLetter)
     }
 
     /// Returns the value of [`with_retry_delay`](Self::with_retry_delay).
     #[must_use]
     pub const fn retry_delay(&self) -> Option<Duration> {
-        self.retry_delay
+        self.0.retry_delay
     }
 
     /// Returns the value of [`with_max_attempts`](Self::with_max_attempts).
     #[doc(hidden)]
     #[must_use]
     pub fn max_attempts(&self) -> Option<u32> {
-        self.max_attempts.map(NonZeroU32::get)
+        self.0.max_attempts.map(NonZeroU32::get)
     }
 
     /// Whether the error comes from [`deadlocked`](Self::deadlocked).
     #[doc(hidden)]
     #[must_use]
     pub const fn is_deadlock(&self) -> bool {
-        self.is_deadlock
+        matches!(self.0.handling, Handling::Deadlocked)
     }
 
     /// Formats the message and its causes as one line of at most 4 KiB. It omits a
     /// [response body](Self::with_response_body) and a handler's own error, so it is safe to show anywhere.
     #[must_use]
     pub fn report(&self) -> String {
-        let sources = causes(self).skip(1).map(ToString::to_string);
-        let messages = std::iter::once(self.detail.clone()).chain(sources);
-        sanitize(join_causes(messages), MAX_ERROR_BYTES)
+        sanitize(join_causes(causes(&self.0)), MAX_ERROR_BYTES)
     }
 
     /// Like [`report`](Self::report), with a handler's own error.
     #[doc(hidden)]
     #[must_use]
     pub fn log_report(&self) -> String {
-        if self.private.as_ref().is_some_and(|private| private.may_be_logged) {
+        if self.0.private.as_ref().is_some_and(|private| private.may_be_logged) {
             self.full_report()
         } else {
             self.report()
@@ -308,61 +318,39 @@ impl PublishError {
     /// only with that.
     #[must_use]
     pub fn full_report(&self) -> String {
-        match &self.private {
+        match &self.0.private {
             Some(private) => sanitize(format!("{}: {}", self.report(), private.text), MAX_ERROR_BYTES),
             None => self.report(),
         }
     }
 
-    /// Returns the outermost `PublishError` that `error` is or wraps.
-    ///
-    /// Wrappers such as `anyhow` hide their error from `downcast_ref` and `source`, but forward `Display`. So this
-    /// formats `error` and its causes, and the first `PublishError` to be formatted leaves a copy in `SEARCH`.
+    /// Returns the outermost `PublishError` that `error` is or has among its sources.
     #[doc(hidden)]
     #[must_use]
     pub fn find_in(error: &(dyn Error + 'static)) -> Option<Self> {
-        SEARCH.set(Search::Running);
-        for cause in causes(error) {
-            drop(cause.to_string());
-        }
-
-        match SEARCH.replace(Search::Idle) {
-            Search::Found(error) => Some(error),
-            Search::Idle | Search::Running => None,
-        }
+        causes(error).find_map(|cause| cause.downcast_ref::<Failure>()).cloned().map(Self)
     }
-
-    /// Makes this error the result of the `find_in` that is running on this thread, unless that already has one.
-    fn offer_to_running_search(&self) {
-        // This fails only while the thread exits, when no search is running.
-        let _ = SEARCH.try_with(|search| {
-            let mut search = search.borrow_mut();
-            if matches!(*search, Search::Running) {
-                *search = Search::Found(self.clone());
-            }
-        });
-    }
-}
-
-thread_local! {
-    /// Carries the result of `find_in` out of `Display::fmt`, which has no other way to return a value.
-    static SEARCH: RefCell<Search> = const { RefCell::new(Search::Idle) };
-}
-
-enum Search {
-    Idle,
-    Running,
-    Found(PublishError),
 }
 
 impl fmt::Display for PublishError {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        self.offer_to_running_search();
-        write!(f, "{}: {}", self.kind, self.detail)
+        write!(f, "{}: {}", self.0.kind, self.0.detail)
     }
 }
 
 impl Error for PublishError {
+    fn source(&self) -> Option<&(dyn Error + 'static)> {
+        Some(&self.0)
+    }
+}
+
+impl fmt::Display for Failure {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str(&self.detail)
+    }
+}
+
+impl Error for Failure {
     fn source(&self) -> Option<&(dyn Error + 'static)> {
         self.source.as_deref().map(|error| error as &(dyn Error + 'static))
     }
@@ -380,7 +368,7 @@ pub enum ErrorKind {
     /// The broker applied backpressure (blocked, over quota or queue full). Uses no attempt; pauses the named topic, or
     /// slows the destination if none is named.
     ///
-    /// If [each event is a separate request](crate::Capabilities::max_requests) and other requests succeed, the relay
+    /// If [each event is a separate request](crate::CallMode::Requests) and other requests succeed, the relay
     /// only runs fewer requests at once.
     Throttled,
     /// The event was sent and may have arrived, but the acknowledgement was lost or late. Uses no attempt; the event is

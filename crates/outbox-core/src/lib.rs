@@ -130,7 +130,7 @@ pub use config_error::{ConfigError, Errors};
 pub use decode::{Decode, TypeNames};
 pub use delivery::{Delivery, Origin, Undecodable};
 pub use destination_stats::DestinationStats;
-pub use envelope::Envelope;
+pub use envelope::{BatchOrder, Envelope};
 pub use error::{ErrorKind, PublishError};
 pub use event::{AsEvent, Event, MAX_NAME_BYTES, NewEvent};
 pub use event_id::EventId;
@@ -144,7 +144,10 @@ pub use peers::Peers;
 pub use percent::is_percent_encoded;
 pub use position::{Coverage, Cursor, Deletion, Log, Position, Progress, Span};
 pub use provision::{BrokerObject, KnownUse, ObjectState, Provision, ProvisionError};
-pub use publisher::{Capabilities, IntoPublisher, Outcome, PublishDuration, PublishReport, Publisher, Receipt};
+pub use publisher::{
+    CallMode, Capabilities, Concern, IntoPublisher, Outcome, PublishDuration, PublishReport, Publisher, Receipt,
+    RequestLimits,
+};
 pub use receivers::OnUnroutable;
 pub use route_report::{DestinationReport, RefusedEvent, ReportedProblem, RouteReport, SourceReport};
 pub use routes::{Filter, InvalidPattern, InvalidRoutes, MAX_PATTERNS, MAX_ROUTES, Pattern, Routes, Selection};

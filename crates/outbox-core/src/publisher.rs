@@ -1,7 +1,7 @@
 //! The contract between a relay and an adapter for one broker.
 
+use std::any::Any;
 use std::borrow::Cow;
-use std::collections::HashSet;
 use std::fmt;
 use std::sync::Arc;
 use std::time::Duration;
@@ -9,18 +9,18 @@ use std::time::Duration;
 use async_trait::async_trait;
 
 use crate::units::format_duration;
-use crate::{
-    BrokerObject, ConfigError, DestinationStats, Envelope, ErrorKind, Provision, ProvisionError, PublishError,
-};
+use crate::{BrokerObject, ConfigError, Envelope, ErrorKind, Provision, ProvisionError, PublishError};
 
-/// Publishes events to one destination.
+/// Publishes events to one destination. Only [`publish`](Self::publish) is required.
 ///
 /// # Contract
 /// - `publish` returns one outcome per event, in order. Success means the broker confirmed that the event was routed
 ///   and durably stored, unless the user chose to have it [dropped](Receipt::dropped). A missing acknowledgement is
 ///   [`ErrorKind::Unconfirmed`], never success or `Unavailable`.
 /// - The publisher splits batches to fit the broker's count and byte limits, and validates names, headers and sizes
-///   before sending.
+///   before sending. [`TopicTemplate`](crate::TopicTemplate) escapes event data in topics.
+/// - It sends all of an event's headers, or rejects the event. `Message::rename_reserved` in [`wire`](crate::wire)
+///   renames those that the broker reserves.
 /// - If the broker deduplicates, it does so by the [send key](Envelope::send_key), never by the event ID. The event ID
 ///   travels in every message.
 /// - It bounds every wait, and declares the sum as its [`PublishDuration`].
@@ -46,19 +46,17 @@ use crate::{
 /// If the destination asks for a delay, the publisher only [reports it](PublishError::with_retry_delay).
 ///
 /// # Order within a batch
-/// By default, a batch holds at most one event of each aggregate. A publisher can accept more in two ways:
-/// - If [`publish`](Self::publish) always keeps them in order, declare [`Capabilities::keeps_order_in_batch`].
-/// - If that is possible only for some events, return `true` for those from
-///   [`can_batch_in_order`](Self::can_batch_in_order), and implement [`publish_in_order`](Self::publish_in_order).
+/// By default, the events of a batch may be stored in any order. A publisher can promise more in two ways, and then
+/// gets several events of an aggregate per call:
+/// - If `publish` always keeps them in order, declare [`Capabilities::keeps_order_in_batch`].
+/// - If that has a cost, or is possible only for some events, implement
+///   [`accepts_ordered_batches`](Self::accepts_ordered_batches).
 ///
 /// # Wrappers
-/// A publisher that wraps another returns it from [`inner`](Self::inner). The optional methods that concern the
-/// destination as a whole, such as [`address`](Self::address) and [`provision`](Self::provision), then forward to it.
-///
-/// No default passes an event to the inner publisher, because the wrapper may change or withhold events. The default
-/// `publish_in_order` calls the wrapper's own `publish`. To keep the inner publisher's ordered batches, implement
-/// `can_batch_in_order` and `publish_in_order`. Around a fan-out, also implement
-/// [`destination_topics`](Self::destination_topics).
+/// A publisher that wraps another implements `publish` and [`inner`](Self::inner). The other methods then forward to
+/// the inner publisher, but promise no order within a batch, because the wrapper may withhold an event. A wrapper that
+/// [defers](PublishError::deferred) the events behind a withheld one can forward `capabilities` and
+/// `accepts_ordered_batches` too. One that changes an event's topic must implement [`topic`](Self::topic).
 ///
 /// # Panics
 /// The relay survives a panic in `publish`, and retries each event in a batch of its own. An event that panics alone
@@ -68,14 +66,23 @@ use crate::{
 /// # Cancel safety
 /// A dropped `publish` future leaves the publisher usable; what it had sent may still arrive.
 #[async_trait]
-pub trait Publisher: fmt::Debug + Send + Sync + 'static {
+pub trait Publisher: Any + fmt::Debug + Send + Sync + 'static {
+    /// Sends a batch and waits for the broker's acknowledgements.
+    async fn publish(&self, events: &[Envelope]) -> PublishReport;
+
     /// For a [wrapper](Self#wrappers), returns the publisher that it wraps. Default `None`.
     fn inner(&self) -> Option<&dyn Publisher> {
         None
     }
 
-    /// Returns the broker's capabilities, which must not change during the publisher's lifetime.
-    fn capabilities(&self) -> Capabilities;
+    /// Returns the broker's capabilities, which must not change during the publisher's lifetime. Default
+    /// [`Capabilities::CAUTIOUS`].
+    fn capabilities(&self) -> Capabilities {
+        match self.inner() {
+            Some(inner) => Capabilities { keeps_order_in_batch: false, ..inner.capabilities() },
+            None => Capabilities::CAUTIOUS,
+        }
+    }
 
     /// Names the destination for operators, such as ``Kafka topic `orders` ``. The text is stored in the database, so
     /// it must contain no secret. Defaults to the name of the type.
@@ -99,51 +106,37 @@ pub trait Publisher: fmt::Debug + Send + Sync + 'static {
         self.inner()?.address()
     }
 
-    /// For a fan-out publisher, returns the statistics of each destination. The relay exports them as metrics. The list
-    /// must not change. Default: empty.
-    fn destination_stats(&self) -> Vec<Arc<DestinationStats>> {
-        self.inner().map(Publisher::destination_stats).unwrap_or_default()
-    }
-
     /// Returns the topic that an event is sent to. The relay uses it to tell which events a paused topic affects, for
-    /// example after [`ErrorKind::Misconfigured`].
+    /// example after [`ErrorKind::Misconfigured`]. Defaults to the event type.
     ///
     /// Must be pure and cheap. If the topic cannot be rendered, return any string here and `Rejected` from `publish`.
-    fn topic<'a>(&'a self, event: &'a Envelope) -> Cow<'a, str>;
-
-    /// For a fan-out publisher, returns the event's topic at each destination. If an ambiguous failure
-    /// [names one](PublishError::with_destination_topic), the relay judges it by the other events with that topic.
-    /// Default: empty.
-    fn destination_topics(&self, event: &Envelope) -> Vec<String> {
-        let _ = event;
-        Vec::new()
+    fn topic<'a>(&'a self, event: &'a Envelope) -> Cow<'a, str> {
+        match self.inner() {
+            Some(inner) => inner.topic(event),
+            None => Cow::Borrowed(&event.event_type),
+        }
     }
 
-    /// Sends a batch and waits for the broker's acknowledgements.
-    async fn publish(&self, events: &[Envelope]) -> PublishReport;
-
-    /// Whether the relay should offer the events that follow this one to [`publish_in_order`](Self::publish_in_order).
+    /// Whether the aggregate's next events may be in the same batch as this one. Must be cheap. Default `false`.
     ///
-    /// This is a hint, which may change as the publisher learns about the topic. It must be cheap. Default `false`.
-    fn can_batch_in_order(&self, event: &Envelope) -> bool {
+    /// The answer may change as the publisher learns about the topic. A publisher that ever returns `true` must check
+    /// [`BatchOrder::of`](crate::BatchOrder::of) in every call of `publish`.
+    fn accepts_ordered_batches(&self, event: &Envelope) -> bool {
         let _ = event;
         false
     }
 
-    /// Like [`publish`](Self::publish), for a batch that holds several events of an aggregate, in order.
-    ///
-    /// The broker must store a prefix of each aggregate's events: never a later one without all earlier ones, whatever
-    /// fails. Events for which the publisher cannot ensure that are [deferred](PublishError::deferred). The default
-    /// publishes each aggregate's first event and defers the rest.
-    async fn publish_in_order(&self, events: &[Envelope]) -> PublishReport {
-        publish_first_of_each_aggregate(self, events).await
-    }
-
-    /// Checks that the destination is reachable, connecting if necessary. Sends no event.
+    /// Checks that the destination is reachable, connecting if necessary. Sends no event. The default succeeds, so that
+    /// only sending an event reveals an outage.
     ///
     /// # Errors
     /// Returns `Unavailable`, `Throttled` or `Misconfigured`.
-    async fn check(&self) -> Result<(), PublishError>;
+    async fn check(&self) -> Result<(), PublishError> {
+        match self.inner() {
+            Some(inner) => inner.check().await,
+            None => Ok(()),
+        }
+    }
 
     /// Lists what the destination needs at the broker, and with [`Provision::Create`] creates what is missing.
     ///
@@ -160,52 +153,42 @@ pub trait Publisher: fmt::Debug + Send + Sync + 'static {
         }
     }
 
-    /// Returns a warning for operators if the destination will soon be too full to accept events. It is hidden because
-    /// only this project's own adapters use it.
-    #[doc(hidden)]
-    async fn shortage(&self) -> Option<String> {
-        self.inner()?.shortage().await
+    /// Returns warnings about a destination that still accepts events. A running relay asks periodically, and reports
+    /// them as problems. The default has only the [risks](BrokerObject::risks) that `provision` finds.
+    async fn warnings(&self, concern: Concern) -> Vec<String> {
+        match self.inner() {
+            Some(inner) => inner.warnings(concern).await,
+            None if concern == Concern::Settings => unsafe_settings(self).await,
+            None => Vec::new(),
+        }
     }
 
-    /// Describes the destination's settings that can lose or reorder events, for a running relay to report. It is empty
-    /// if they cannot be read.
-    #[doc(hidden)]
-    async fn risks(&self) -> Vec<String> {
+    /// Flushes and disconnects. Idempotent. Afterwards, `publish` returns `Unavailable` for every event. The default
+    /// does nothing, which suits a publisher that has nothing to release.
+    async fn close(&self) {
         if let Some(inner) = self.inner() {
-            return inner.risks().await;
+            inner.close().await;
         }
-
-        let mut risks = Vec::new();
-        for object in self.provision(Provision::Inspect).await.unwrap_or_default() {
-            risks.extend(object.risks.iter().map(|risk| format!("{object} is unsafe: {risk}")));
-        }
-        risks
     }
-
-    /// Flushes and disconnects. Idempotent. Afterwards, `publish` returns `Unavailable` for every event.
-    async fn close(&self);
 }
 
-/// The default of [`Publisher::publish_in_order`].
-pub async fn publish_first_of_each_aggregate<P: Publisher + ?Sized>(
-    publisher: &P,
-    events: &[Envelope],
-) -> PublishReport {
-    let mut aggregates = HashSet::new();
-    let mut first_events = Vec::new();
-    let mut first_indices = Vec::new();
-    for (index, event) in events.iter().enumerate() {
-        let is_first = aggregates.insert((&event.aggregate_type, &event.aggregate_id));
-        if is_first {
-            first_events.push(event.clone());
-            first_indices.push(index);
-        }
-    }
+/// The subject of a publisher's [warnings](Publisher::warnings).
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+#[non_exhaustive]
+pub enum Concern {
+    /// The destination will soon be too full to accept events.
+    Space,
+    /// The destination's settings can lose or reorder events.
+    Settings,
+}
 
-    let mut report = PublishReport::unfilled(events.len());
-    report.merge(&first_indices, publisher.publish(&first_events).await);
-    report.defer_unfilled();
-    report
+/// Describes the risks of the publisher's objects at the broker. It is empty if they cannot be inspected.
+pub async fn unsafe_settings<P: Publisher + ?Sized>(publisher: &P) -> Vec<String> {
+    let mut risks = Vec::new();
+    for object in publisher.provision(Provision::Inspect).await.unwrap_or_default() {
+        risks.extend(object.risks.iter().map(|risk| format!("{object} is unsafe: {risk}")));
+    }
+    risks
 }
 
 /// One outcome for each event of a batch, in the order of the batch.
@@ -287,15 +270,6 @@ impl PublishReport {
     pub fn take_splits(&mut self) -> Vec<PublishError> {
         std::mem::take(&mut self.splits)
     }
-
-    /// Records every event that has no outcome yet as [deferred](PublishError::deferred).
-    fn defer_unfilled(&mut self) {
-        for slot in &mut self.slots {
-            if slot.is_none() {
-                *slot = Some(Err(PublishError::deferred()));
-            }
-        }
-    }
 }
 
 /// Collects one outcome per event, in batch order.
@@ -351,40 +325,14 @@ impl Receipt {
 pub struct Capabilities {
     /// Within one `publish` call, an aggregate's events arrive in slice order, and none is sent after the first that
     /// fails. Default `false`: the relay then publishes an aggregate's next event only after the previous one is
-    /// confirmed, or with [`Publisher::publish_in_order`].
+    /// confirmed, unless the publisher [accepts ordered batches](Publisher::accepts_ordered_batches).
     pub keeps_order_in_batch: bool,
     /// The broker deduplicates by [send key](Envelope::send_key) within its deduplication window. Default `false`.
     pub deduplicates: bool,
-    /// The broker says which events it has deduplicated ([`Receipt::duplicate`]). Default `false`: they are confirmed
-    /// like new messages.
-    pub reports_duplicates: bool,
     /// The maximum message size in bytes: the body plus any overhead that the broker counts. Default `None`: unknown.
     pub max_event_bytes: Option<usize>,
-    /// Whether splitting a batch into two concurrent `publish` calls costs the broker no more than a single call. The
-    /// relay then splits its batches, so that it can prepare one half while the broker handles the other. Default
-    /// `false`.
-    pub pipelines_batches: bool,
-    /// A call may wait about a second for the broker's next sync to disk, however few events it has. The relay then
-    /// makes *long calls* of up to half its window, and has a larger default window. Default `false`.
-    pub acknowledges_periodically: bool,
-    /// Each event is a separate request, and at most this many run at once. The relay then publishes one event per
-    /// call, so a slow response delays no other event. Default `None`: events travel in batches.
-    pub max_requests: Option<usize>,
-    /// The maximum number of concurrent requests for one topic, out of [`max_requests`](Self::max_requests). Default
-    /// `None`: one topic may use all of them.
-    pub max_requests_per_topic: Option<usize>,
-    /// Each of the [`max_requests`](Self::max_requests) can carry this many events of one topic. The relay then fills a
-    /// call with the events that are ready, and the publisher may [defer](PublishError::deferred) any of them, as long
-    /// as each event eventually gets an outcome. Default `None`: one event.
-    ///
-    /// It applies only to the events for which [`Publisher::can_batch_in_order`] returns `true`.
-    pub max_events_per_request: Option<usize>,
-    /// The destination is the application itself, and each topic is a *handler*: a function that processes one event
-    /// type. Default `false`. Each handler has dependencies of its own, so:
-    /// - `Unavailable` with a topic pauses only that topic.
-    /// - The probes of a paused topic start a second apart.
-    /// - All slow topics together get only one `max_requests_per_topic`.
-    pub topics_are_handlers: bool,
+    /// How the relay divides events into `publish` calls. Default [`CallMode::Batches`].
+    pub calls: CallMode,
     /// The longest that one `publish` call can take. A relay is not built unless the route's `publish_timeout` is
     /// longer. Default `None`: unknown.
     pub publish_duration: Option<PublishDuration>,
@@ -395,14 +343,8 @@ impl Capabilities {
     pub const CAUTIOUS: Self = Self {
         keeps_order_in_batch: false,
         deduplicates: false,
-        reports_duplicates: false,
         max_event_bytes: None,
-        pipelines_batches: false,
-        acknowledges_periodically: false,
-        max_requests: None,
-        max_requests_per_topic: None,
-        max_events_per_request: None,
-        topics_are_handlers: false,
+        calls: CallMode::Batches,
         publish_duration: None,
     };
 
@@ -413,64 +355,17 @@ impl Capabilities {
         self
     }
 
-    /// Declares that the broker deduplicates events, and reports the duplicates.
+    /// Declares that the broker deduplicates events.
     #[must_use]
     pub const fn deduplicating(mut self) -> Self {
         self.deduplicates = true;
-        self.reports_duplicates = true;
         self
     }
 
-    /// Declares that the broker deduplicates events without reporting the duplicates.
+    /// Declares how calls are made.
     #[must_use]
-    pub const fn deduplicating_silently(mut self) -> Self {
-        self.deduplicates = true;
-        self.reports_duplicates = false;
-        self
-    }
-
-    /// Sets [`pipelines_batches`](Self::pipelines_batches). Use it if a `publish` call has no fixed cost at the broker,
-    /// such as a request or a disk flush.
-    #[must_use]
-    pub const fn pipelining_batches(mut self) -> Self {
-        self.pipelines_batches = true;
-        self
-    }
-
-    /// Sets [`acknowledges_periodically`](Self::acknowledges_periodically). The publisher must then accept calls with
-    /// tens of thousands of events.
-    #[must_use]
-    pub const fn acknowledging_periodically(mut self) -> Self {
-        self.acknowledges_periodically = true;
-        self
-    }
-
-    /// Declares that each event is a separate request, and how many may run at once.
-    #[must_use]
-    pub const fn with_max_requests(mut self, requests: usize) -> Self {
-        self.max_requests = Some(requests);
-        self
-    }
-
-    /// Declares the maximum number of concurrent requests for one topic.
-    #[must_use]
-    pub const fn with_max_requests_per_topic(mut self, requests: usize) -> Self {
-        self.max_requests_per_topic = Some(requests);
-        self
-    }
-
-    /// Sets [`max_events_per_request`](Self::max_events_per_request). Also implement
-    /// [`Publisher::can_batch_in_order`], or it has no effect.
-    #[must_use]
-    pub const fn with_max_events_per_request(mut self, events: usize) -> Self {
-        self.max_events_per_request = Some(events);
-        self
-    }
-
-    /// Sets [`topics_are_handlers`](Self::topics_are_handlers).
-    #[must_use]
-    pub const fn with_handlers_as_topics(mut self) -> Self {
-        self.topics_are_handlers = true;
+    pub const fn with_calls(mut self, calls: CallMode) -> Self {
+        self.calls = calls;
         self
     }
 
@@ -492,6 +387,75 @@ impl Capabilities {
 impl Default for Capabilities {
     fn default() -> Self {
         Self::CAUTIOUS
+    }
+}
+
+/// How the relay divides events into `publish` calls.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+#[non_exhaustive]
+pub enum CallMode {
+    /// A call has the events that are ready.
+    Batches,
+    /// Like `Batches`, but a call has no fixed cost at the broker, such as a request or a disk flush. The relay splits
+    /// its batches, so that it can prepare one half while the broker handles the other.
+    PipelinedBatches,
+    /// A call may wait about a second for the broker's next sync to disk, however few events it has. The relay makes
+    /// *long calls* of up to half its window, and has a larger default window. The publisher must accept calls with
+    /// tens of thousands of events.
+    LongBatches,
+    /// Each call is a separate request, by default with one event, so a slow response delays no other event.
+    Requests(RequestLimits),
+    /// Like `Requests`, but the destination is the application itself, and each topic is a *handler*: a function that
+    /// processes one event type. Each handler has dependencies of its own, so:
+    /// - `Unavailable` with a topic pauses only that topic.
+    /// - The probes of a paused topic start a second apart.
+    /// - All slow topics together get only the requests of [one topic](RequestLimits::per_topic).
+    Handlers(RequestLimits),
+}
+
+impl CallMode {
+    /// Returns the limits of `Requests` or `Handlers`, and `None` for batches.
+    #[must_use]
+    pub const fn requests(self) -> Option<RequestLimits> {
+        match self {
+            Self::Requests(limits) | Self::Handlers(limits) => Some(limits),
+            Self::Batches | Self::PipelinedBatches | Self::LongBatches => None,
+        }
+    }
+
+    /// Whether this is [`Handlers`](Self::Handlers).
+    #[must_use]
+    pub const fn has_handlers(self) -> bool {
+        matches!(self, Self::Handlers(_))
+    }
+}
+
+/// The limits of a publisher whose calls are [separate requests](CallMode::Requests).
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+#[non_exhaustive]
+pub struct RequestLimits {
+    /// The maximum number of concurrent requests.
+    pub total: usize,
+    /// The maximum number of concurrent requests for one topic. Default `None`: one topic may use all of them.
+    pub per_topic: Option<usize>,
+    /// A request can carry this many events of one topic, if [`Publisher::accepts_ordered_batches`] returns `true` for
+    /// them. The publisher may [defer](PublishError::deferred) any of them, as long as each event eventually gets an
+    /// outcome. Default `None`: one event.
+    pub events_per_request: Option<usize>,
+}
+
+impl RequestLimits {
+    /// Allows `total` concurrent requests of one event each.
+    #[must_use]
+    pub const fn new(total: usize) -> Self {
+        Self { total, per_topic: None, events_per_request: None }
+    }
+
+    /// Sets [`per_topic`](Self::per_topic).
+    #[must_use]
+    pub const fn with_per_topic(mut self, requests: usize) -> Self {
+        self.per_topic = Some(requests);
+        self
     }
 }
 

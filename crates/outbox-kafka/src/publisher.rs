@@ -18,7 +18,7 @@ use krafka::admin::ListTopicsOptions;
 use krafka::auth::{AuthConfig, AwsMskIamCredentials};
 use outbox_core::unstable::broker_address;
 use outbox_core::{
-    BrokerObject, Capabilities, ConfigError, Envelope, ErrorKind, Errors, ObjectState, Outcome, Provision,
+    BatchOrder, BrokerObject, Capabilities, ConfigError, Envelope, ErrorKind, Errors, ObjectState, Outcome, Provision,
     ProvisionError, PublishError, PublishReport, Publisher, TopicTemplate,
 };
 use tokio::time::{Instant, timeout, timeout_at};
@@ -144,40 +144,14 @@ impl KafkaPublisher {
         task.await.map_err(|_| PublishError::new(ErrorKind::Unconfirmed, "the send task ended without a result"))
     }
 
-    /// Encodes and sends the events of one publish call.
-    async fn encode_and_send(&self, events: &[Envelope], order: Order) -> PublishReport {
-        let mut report = PublishReport::unfilled(events.len());
-        let Encoded { items, event_indices } = self.encode_all(events, order, &mut report);
-        if items.is_empty() {
-            return report;
-        }
-
-        let deadline = Instant::now() + self.max_publish_time();
-        let sending = self.on_worker(|shared| async move { shared.send(items, deadline).await });
-
-        // The sending task enforces `deadline` itself. This later timeout expires only if the runtime is overloaded.
-        let grace_period = self.shared.config.connect_timeout;
-        let outcomes = match timeout_at(deadline + grace_period, sending).await {
-            Ok(Ok(outcomes)) => outcomes,
-            Ok(Err(error)) => vec![Err(error); event_indices.len()],
-            // An event that has no outcome in the report counts as unconfirmed.
-            Err(_) => return report,
-        };
-
-        for (index, outcome) in event_indices.into_iter().zip(outcomes) {
-            report.set(index, outcome);
-        }
-        report
-    }
-
     /// Encodes the events that can be sent, and writes the errors of the others to `report`.
     ///
-    /// With [`Order::PerAggregate`], an event must not overtake an earlier one that could not be encoded. It is
+    /// With [`BatchOrder::PerAggregate`], an event must not overtake an earlier one that could not be encoded. It is
     /// deferred instead.
-    fn encode_all(&self, events: &[Envelope], order: Order, report: &mut PublishReport) -> Encoded {
+    fn encode_all(&self, events: &[Envelope], order: BatchOrder, report: &mut PublishReport) -> Encoded {
         let mut items = Vec::with_capacity(events.len());
         let mut event_indices = Vec::with_capacity(events.len());
-        // With `Order::Any` this stays empty, so no item has a predecessor and no event is deferred.
+        // With `BatchOrder::Any` this stays empty, so no item has a predecessor and no event is deferred.
         let mut latest_by_aggregate = HashMap::default();
 
         for (index, event) in events.iter().enumerate() {
@@ -203,7 +177,7 @@ impl KafkaPublisher {
                 }
             };
 
-            if order == Order::PerAggregate {
+            if order == BatchOrder::PerAggregate {
                 latest_by_aggregate.insert(aggregate, latest);
             }
         }
@@ -252,15 +226,32 @@ impl Publisher for KafkaPublisher {
     }
 
     async fn publish(&self, events: &[Envelope]) -> PublishReport {
-        self.encode_and_send(events, Order::Any).await
+        let mut report = PublishReport::unfilled(events.len());
+        let Encoded { items, event_indices } = self.encode_all(events, BatchOrder::of(events), &mut report);
+        if items.is_empty() {
+            return report;
+        }
+
+        let deadline = Instant::now() + self.max_publish_time();
+        let sending = self.on_worker(|shared| async move { shared.send(items, deadline).await });
+
+        // The sending task enforces `deadline` itself. This later timeout expires only if the runtime is overloaded.
+        let grace_period = self.shared.config.connect_timeout;
+        let outcomes = match timeout_at(deadline + grace_period, sending).await {
+            Ok(Ok(outcomes)) => outcomes,
+            Ok(Err(error)) => vec![Err(error); event_indices.len()],
+            // An event that has no outcome in the report counts as unconfirmed.
+            Err(_) => return report,
+        };
+
+        for (index, outcome) in event_indices.into_iter().zip(outcomes) {
+            report.set(index, outcome);
+        }
+        report
     }
 
-    fn can_batch_in_order(&self, event: &Envelope) -> bool {
+    fn accepts_ordered_batches(&self, event: &Envelope) -> bool {
         self.shared.connection.limits.may_batch(&self.topic(event), &self.shared.config)
-    }
-
-    async fn publish_in_order(&self, events: &[Envelope]) -> PublishReport {
-        self.encode_and_send(events, Order::PerAggregate).await
     }
 
     async fn check(&self) -> Result<(), PublishError> {
@@ -365,14 +356,6 @@ impl Shared {
         }
         Ok(advice)
     }
-}
-
-/// The order in which the events of one call must be stored.
-#[derive(Clone, Copy, PartialEq, Eq)]
-enum Order {
-    Any,
-    /// An event may be stored only after the earlier events of its aggregate.
-    PerAggregate,
 }
 
 /// The events of one call that can be sent.

@@ -1,8 +1,8 @@
 //! The public publisher, which encodes events, sends them singly or in ordered batches and reports their outcomes.
 //!
-//! `publish` sends each event as a message of its own. `publish_in_order` may get several events of one aggregate, and
-//! sends them as a JetStream batch where that is safe. Both record their results in `BatchState`, which decides from
-//! them whether an aggregate's next events may be batched.
+//! `publish` normally sends each event as a message of its own. An ordered batch may have several events of one
+//! aggregate, which it sends as a JetStream batch where that is safe. Both record their results in `BatchState`, which
+//! decides from them whether an aggregate's next events may be batched.
 
 use std::borrow::Cow;
 use std::collections::{HashMap, HashSet};
@@ -12,10 +12,10 @@ use std::time::Duration;
 
 use async_nats::Client;
 use async_trait::async_trait;
-use outbox_core::unstable::broker_address;
+use outbox_core::unstable::{broker_address, unsafe_settings};
 use outbox_core::{
-    BrokerObject, Capabilities, ConfigError, Envelope, ErrorKind, Errors, OnUnroutable, Outcome, Provision,
-    ProvisionError, PublishError, PublishReport, Publisher,
+    BatchOrder, BrokerObject, CallMode, Capabilities, Concern, ConfigError, Envelope, ErrorKind, Errors, OnUnroutable,
+    Outcome, Provision, ProvisionError, PublishError, PublishReport, Publisher,
 };
 use tokio::time::Instant;
 
@@ -42,7 +42,7 @@ pub struct NatsPublisher {
     transmitter: Transmitter,
     batch_state: BatchState,
     interest: Interest,
-    /// When [`Publisher::shortage`], the check for nearly full streams, last failed to list them. `None` after a
+    /// When `shortage`, the check for nearly full streams, last failed to list them. `None` after a
     /// success. The lock is held during the request, so concurrent checks see each other's failure.
     listing_failed_at: tokio::sync::Mutex<Option<Instant>>,
 }
@@ -167,8 +167,28 @@ impl NatsPublisher {
         PublisherStreams::new(session, &self.config, mode)
     }
 
+    /// Returns a warning if a stream is nearly full. Returns `None` if none is, or if the streams cannot be listed.
+    async fn shortage(&self) -> Option<String> {
+        let mut failed_at = self.listing_failed_at.lock().await;
+        if failed_at.is_some_and(|at| at.elapsed() < LISTING_BACKOFF) {
+            return None;
+        }
+
+        let session = self.session().await.ok()?;
+        match self.streams(&session, Provision::Inspect).fullness_warning().await {
+            Ok(warning) => {
+                *failed_at = None;
+                warning
+            }
+            Err(_) => {
+                *failed_at = Some(Instant::now());
+                None
+            }
+        }
+    }
+
     /// Sends the events, except those that `on_unroutable` keeps from a stream that would drop them.
-    async fn send_unless_held(&self, session: &Arc<Session>, events: &[Envelope], order: Order) -> PublishReport {
+    async fn send_unless_held(&self, session: &Arc<Session>, events: &[Envelope], order: BatchOrder) -> PublishReport {
         // Set the deadline first, so that any lookup counts toward it.
         let send_by = Instant::now() + self.config.confirm_timeout;
         let mut unroutable = match self.interest.unroutable_events(session, &self.config, self, events).await {
@@ -195,10 +215,10 @@ impl NatsPublisher {
         report
     }
 
-    async fn send(&self, session: &Session, events: &[Envelope], order: Order, send_by: Instant) -> PublishReport {
+    async fn send(&self, session: &Session, events: &[Envelope], order: BatchOrder, send_by: Instant) -> PublishReport {
         let report = match order {
-            Order::Any => self.send_standalone(session, events, send_by).await,
-            Order::PerAggregate => {
+            BatchOrder::Any => self.send_standalone(session, events, send_by).await,
+            BatchOrder::PerAggregate => {
                 let call = OrderedCall {
                     config: &self.config,
                     encoder: &self.encoder,
@@ -277,7 +297,7 @@ impl Publisher for NatsPublisher {
 
         Capabilities::CAUTIOUS
             .deduplicating()
-            .pipelining_batches()
+            .with_calls(CallMode::PipelinedBatches)
             .with_max_event_bytes(self.config.max_message_bytes)
             .with_publish_duration(
                 longest,
@@ -300,31 +320,23 @@ impl Publisher for NatsPublisher {
     }
 
     async fn publish(&self, events: &[Envelope]) -> PublishReport {
-        // An event that cannot be encoded is rejected with or without a connection, so connect only for a valid one.
-        let are_all_invalid = events.iter().all(|event| self.encoder.encode(event).is_err());
-        if are_all_invalid {
+        let order = BatchOrder::of(events);
+
+        // An event that cannot be encoded is rejected with or without a connection, so connect only for a valid one. In
+        // an ordered batch, `OrderedCall` rejects it once there is a session.
+        if order == BatchOrder::Any && events.iter().all(|event| self.encoder.encode(event).is_err()) {
             return self.reject_invalid(events);
         }
-        let session = match self.session().await {
-            Ok(session) => session,
-            Err(error) => return self.report_unsent(events, &error),
-        };
 
-        self.send_unless_held(&session, events, Order::Any).await
+        match self.session().await {
+            Ok(session) => self.send_unless_held(&session, events, order).await,
+            Err(error) if order == BatchOrder::Any => self.report_unsent(events, &error),
+            Err(error) => PublishReport::all_failed(events.len(), &error),
+        }
     }
 
-    fn can_batch_in_order(&self, event: &Envelope) -> bool {
+    fn accepts_ordered_batches(&self, event: &Envelope) -> bool {
         self.config.ordered_batches && self.batch_state.can_batch(event, || self.topic(event))
-    }
-
-    async fn publish_in_order(&self, events: &[Envelope]) -> PublishReport {
-        let session = match self.session().await {
-            Ok(session) => session,
-            // Invalid events are not singled out here. `OrderedCall` rejects them once there is a session.
-            Err(error) => return PublishReport::all_failed(events.len(), &error),
-        };
-
-        self.send_unless_held(&session, events, Order::PerAggregate).await
     }
 
     async fn check(&self) -> Result<(), PublishError> {
@@ -334,23 +346,11 @@ impl Publisher for NatsPublisher {
         probe::check_health(&session, fixed_subject, &self.config).await
     }
 
-    /// Returns a warning if a stream is nearly full. Returns `None` if none is, or if the streams cannot be listed.
-    async fn shortage(&self) -> Option<String> {
-        let mut failed_at = self.listing_failed_at.lock().await;
-        if failed_at.is_some_and(|at| at.elapsed() < LISTING_BACKOFF) {
-            return None;
-        }
-
-        let session = self.session().await.ok()?;
-        match self.streams(&session, Provision::Inspect).fullness_warning().await {
-            Ok(warning) => {
-                *failed_at = None;
-                warning
-            }
-            Err(_) => {
-                *failed_at = Some(Instant::now());
-                None
-            }
+    async fn warnings(&self, concern: Concern) -> Vec<String> {
+        match concern {
+            Concern::Space => self.shortage().await.into_iter().collect(),
+            Concern::Settings => unsafe_settings(self).await,
+            _ => Vec::new(),
         }
     }
 
@@ -365,18 +365,11 @@ impl Publisher for NatsPublisher {
     }
 }
 
-/// Whether the events after a failed one must wait for it.
-#[derive(Clone, Copy)]
-enum Order {
-    Any,
-    PerAggregate,
-}
-
 /// Reports the `held` events, and defers those that must not overtake them. Returns the indexes of the others.
 fn report_held(
     events: &[Envelope],
     mut held: HashMap<usize, Outcome>,
-    order: Order,
+    order: BatchOrder,
     report: &mut PublishReport,
 ) -> Vec<usize> {
     let mut held_aggregates = HashSet::new();
@@ -384,7 +377,7 @@ fn report_held(
 
     for (index, event) in events.iter().enumerate() {
         let aggregate = (&event.aggregate_type, &event.aggregate_id);
-        if matches!(order, Order::PerAggregate) && held_aggregates.contains(&aggregate) {
+        if matches!(order, BatchOrder::PerAggregate) && held_aggregates.contains(&aggregate) {
             report.set(index, Err(PublishError::deferred()));
         } else if let Some(outcome) = held.remove(&index) {
             report.set(index, outcome);

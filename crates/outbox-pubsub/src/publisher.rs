@@ -11,8 +11,8 @@ use futures_util::stream::FuturesUnordered;
 use google_cloud_auth::credentials::Credentials;
 use outbox_core::unstable::{Receivers, broker_address, unroutable};
 use outbox_core::{
-    BrokerObject, Capabilities, ConfigError, Envelope, ErrorKind, Errors, Outcome, Provision, ProvisionError,
-    PublishError, PublishReport, Publisher, Receipt,
+    BatchOrder, BrokerObject, Capabilities, ConfigError, Envelope, ErrorKind, Errors, Outcome, Provision,
+    ProvisionError, PublishError, PublishReport, Publisher, Receipt,
 };
 use serde::de::IgnoredAny;
 use tokio::sync::{Semaphore, SemaphorePermit};
@@ -94,7 +94,7 @@ impl PubSubPublisher {
     }
 
     /// Sends the batches concurrently, and records their outcomes. Takes at most twice `request_timeout`.
-    async fn send_all(&self, batches: Vec<Batch>, order: Order, report: &mut PublishReport) {
+    async fn send_all(&self, batches: Vec<Batch>, order: BatchOrder, report: &mut PublishReport) {
         if batches.is_empty() {
             return;
         }
@@ -128,7 +128,7 @@ impl PubSubPublisher {
     }
 
     /// Sends one batch if it can start in time, and returns an outcome for each of its messages.
-    async fn send_batch(&self, api: &Api<'_>, batch: &Batch, order: Order, start_by: Instant) -> Vec<Outcome> {
+    async fn send_batch(&self, api: &Api<'_>, batch: &Batch, order: BatchOrder, start_by: Instant) -> Vec<Outcome> {
         let count = batch.messages.len();
         let _slot = match self.acquire_slot(start_by).await {
             Ok(slot) => slot,
@@ -146,10 +146,10 @@ impl PubSubPublisher {
             let (prefix_len, outcome) = self.send_valid_prefix(api, &batch.topic, remaining, start_by).await;
 
             let outcome_of_rest = match order {
-                Order::PerAggregate => Some(Err(PublishError::deferred())),
-                Order::Any if outcome.is_err() && !has_invalid_message(&outcome) => Some(outcome.clone()),
-                Order::Any if Instant::now() >= start_by => Some(Err(self.too_late_error())),
-                Order::Any => None,
+                BatchOrder::PerAggregate => Some(Err(PublishError::deferred())),
+                BatchOrder::Any if outcome.is_err() && !has_invalid_message(&outcome) => Some(outcome.clone()),
+                BatchOrder::Any if Instant::now() >= start_by => Some(Err(self.too_late_error())),
+                BatchOrder::Any => None,
             };
 
             outcomes.resize(outcomes.len() + prefix_len, outcome.map(|_| receipt.clone()));
@@ -289,22 +289,18 @@ impl Publisher for PubSubPublisher {
 
     async fn publish(&self, events: &[Envelope]) -> PublishReport {
         let mut report = PublishReport::unfilled(events.len());
-        let batches = batch::group_in_any_order(events, |event| self.encode(event), &mut report);
+        let order = BatchOrder::of(events);
+        let batches = match order {
+            BatchOrder::Any => batch::group_in_any_order(events, |event| self.encode(event), &mut report),
+            BatchOrder::PerAggregate => batch::group(events, |event| self.encode(event), &mut report),
+        };
 
-        self.send_all(batches, Order::Any, &mut report).await;
+        self.send_all(batches, order, &mut report).await;
         report
     }
 
-    fn can_batch_in_order(&self, _: &Envelope) -> bool {
+    fn accepts_ordered_batches(&self, _: &Envelope) -> bool {
         true
-    }
-
-    async fn publish_in_order(&self, events: &[Envelope]) -> PublishReport {
-        let mut report = PublishReport::unfilled(events.len());
-        let batches = batch::group(events, |event| self.encode(event), &mut report);
-
-        self.send_all(batches, Order::PerAggregate, &mut report).await;
-        report
     }
 
     /// Checks that Pub/Sub is reachable and accepts the credentials. Also checks that the topic exists, unless its name
@@ -345,13 +341,6 @@ impl Publisher for PubSubPublisher {
             tracing::warn!("closing the Pub/Sub publisher with requests still in flight");
         }
     }
-}
-
-/// Whether the events after an invalid one must wait for it.
-#[derive(Clone, Copy)]
-enum Order {
-    PerAggregate,
-    Any,
 }
 
 /// Whether a request could not be encoded, or Pub/Sub refused it as invalid or too large.

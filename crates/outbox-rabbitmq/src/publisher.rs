@@ -13,7 +13,7 @@ use async_trait::async_trait;
 use lapin::types::ShortString;
 use outbox_core::unstable::broker_address;
 use outbox_core::{
-    BrokerObject, Capabilities, ConfigError, Envelope, ErrorKind, Errors, ObjectState, Outcome, Provision,
+    BrokerObject, Capabilities, Concern, ConfigError, Envelope, ErrorKind, Errors, ObjectState, Outcome, Provision,
     ProvisionError, PublishError, PublishReport, Publisher, TopicTemplate,
 };
 use tokio::sync::oneshot;
@@ -283,7 +283,7 @@ impl Publisher for RabbitMqPublisher {
     }
 
     /// Settings can be compared only by declaring the object, which would recreate one that has just been deleted.
-    async fn risks(&self) -> Vec<String> {
+    async fn warnings(&self, _: Concern) -> Vec<String> {
         Vec::new()
     }
 

@@ -12,7 +12,7 @@ use std::collections::{HashMap, HashSet, VecDeque};
 use std::time::Duration;
 
 use futures_util::future::{join, join_all};
-use outbox_core::{Envelope, ErrorKind, PublishError, PublishReport, Receipt, TopicError, TopicTemplate};
+use outbox_core::{BatchOrder, Envelope, ErrorKind, PublishError, PublishReport, Receipt, TopicError, TopicTemplate};
 use tokio::time::Instant;
 
 use crate::config::RedisConfig;
@@ -42,7 +42,7 @@ type Aggregate<'a> = (&'a str, &'a str);
 /// The events of one publish call. Each is identified by its index.
 pub(crate) struct Batch<'a> {
     events: &'a [Envelope],
-    order: Order,
+    order: BatchOrder,
     template: &'a TopicTemplate,
     config: &'a RedisConfig,
 
@@ -58,7 +58,7 @@ impl<'a> Batch<'a> {
     /// Plans the first round, and reports those of its events that are not sent.
     pub(crate) fn plan(
         events: &'a [Envelope],
-        order: Order,
+        order: BatchOrder,
         template: &'a TopicTemplate,
         config: &'a RedisConfig,
         report: &mut PublishReport,
@@ -168,12 +168,12 @@ impl<'a> Batch<'a> {
             let aggregate = aggregate_of(&events[index]);
             let mut unordered = Placement::Anywhere;
             let latest = match self.order {
-                Order::Any => &mut unordered,
-                Order::PerAggregate if self.stopped.contains(&aggregate) => {
+                BatchOrder::Any => &mut unordered,
+                BatchOrder::PerAggregate if self.stopped.contains(&aggregate) => {
                     report.set(index, Err(PublishError::deferred()));
                     continue;
                 }
-                Order::PerAggregate => placements.entry(aggregate).or_insert(Placement::Anywhere),
+                BatchOrder::PerAggregate => placements.entry(aggregate).or_insert(Placement::Anywhere),
             };
 
             match self.place(index, *latest, follows_stream_changes) {
@@ -241,14 +241,6 @@ struct Sent {
 
 fn aggregate_of(event: &Envelope) -> Aggregate<'_> {
     (event.aggregate_type.as_str(), event.aggregate_id.as_str())
-}
-
-/// The order in which a batch's events must be stored.
-#[derive(Clone, Copy)]
-pub(crate) enum Order {
-    Any,
-    /// An event is stored only if the earlier events of its aggregate are.
-    PerAggregate,
 }
 
 /// Renders an event's stream name, without allocating if the template is static.
@@ -329,7 +321,7 @@ mod tests {
     type Plan = (Vec<Vec<Vec<usize>>>, Vec<usize>);
 
     /// Plans events given as aggregate and stream. Each round after the first starts at `elapsed`.
-    fn plan(events: &[(&str, &str)], order: Order, elapsed: Duration) -> Plan {
+    fn plan(events: &[(&str, &str)], order: BatchOrder, elapsed: Duration) -> Plan {
         let events: Vec<_> = events
             .iter()
             .map(|(aggregate, stream)| NewEvent::new("order", *aggregate, *stream, Payload::raw_json("{}")))
@@ -357,12 +349,12 @@ mod tests {
         let events = [("a", "x"), ("b", "y"), ("a", "x"), ("a", "y"), ("a", "x"), ("b", "y")];
         let first = vec![vec![0, 2], vec![1, 5]];
 
-        let in_time = plan(&events, Order::PerAggregate, Duration::ZERO);
+        let in_time = plan(&events, BatchOrder::PerAggregate, Duration::ZERO);
         assert_eq!(in_time, (vec![first.clone(), vec![vec![3]], vec![vec![4]]], vec![]));
-        let late = plan(&events, Order::PerAggregate, MAX_TIME_FOR_STREAM_CHANGES);
+        let late = plan(&events, BatchOrder::PerAggregate, MAX_TIME_FOR_STREAM_CHANGES);
         assert_eq!(late, (vec![first, vec![vec![3]]], vec![4]));
 
-        let unordered = plan(&events, Order::Any, Duration::ZERO);
+        let unordered = plan(&events, BatchOrder::Any, Duration::ZERO);
         assert_eq!(unordered, (vec![vec![vec![0, 2, 4], vec![1, 3, 5]]], vec![]));
     }
 
@@ -370,7 +362,7 @@ mod tests {
     fn ordered_aggregate_never_spans_two_groups_of_a_round() {
         let mut events = vec![("a", "x"); MAX_GROUP_ENTRIES];
         events.extend([("b", "x"), ("a", "x")]);
-        let (rounds, deferred) = plan(&events, Order::PerAggregate, MAX_TIME_FOR_STREAM_CHANGES);
+        let (rounds, deferred) = plan(&events, BatchOrder::PerAggregate, MAX_TIME_FOR_STREAM_CHANGES);
 
         let first: Vec<Vec<usize>> = vec![(0..MAX_GROUP_ENTRIES).collect(), vec![MAX_GROUP_ENTRIES]];
         assert_eq!(rounds, [first, vec![vec![MAX_GROUP_ENTRIES + 1]]]);

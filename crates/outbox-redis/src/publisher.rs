@@ -5,12 +5,13 @@ use std::fmt;
 
 use async_trait::async_trait;
 use outbox_core::{
-    Capabilities, ConfigError, Envelope, ErrorKind, Errors, PublishError, PublishReport, Publisher, TopicTemplate,
+    BatchOrder, CallMode, Capabilities, ConfigError, Envelope, ErrorKind, Errors, PublishError, PublishReport,
+    Publisher, TopicTemplate,
 };
 use tokio::sync::RwLock;
 use tokio::time::timeout;
 
-use crate::batch::{Batch, Order, stream_of};
+use crate::batch::{Batch, stream_of};
 use crate::config::{ALL_REPLICAS, RedisConfig};
 use crate::connection::Connection;
 use crate::durability::sync_warning;
@@ -80,19 +81,6 @@ impl RedisPublisher {
         info.lines().find_map(|line| line.strip_prefix("cluster_size:")).map(str::to_owned)
     }
 
-    async fn publish_batch(&self, events: &[Envelope], order: Order) -> PublishReport {
-        let mut report = PublishReport::unfilled(events.len());
-        let mut batch = Batch::plan(events, order, &self.template, &self.config, &mut report);
-        if batch.is_empty() {
-            return report;
-        }
-
-        if let Err(error) = self.send(&mut batch, &mut report).await {
-            batch.fail_remaining(&error, &mut report);
-        }
-        report
-    }
-
     async fn send(&self, batch: &mut Batch<'_>, report: &mut PublishReport) -> Result<(), PublishError> {
         let is_closed = self.is_closed.read().await;
         if *is_closed {
@@ -128,12 +116,12 @@ impl Publisher for RedisPublisher {
         }
         // The server's `appendfsync` is not known yet and can change, so assume its default, `everysec`.
         if self.config.wait_aof {
-            capabilities = capabilities.acknowledging_periodically();
+            capabilities = capabilities.with_calls(CallMode::LongBatches);
         }
         // With pipelining, the relay splits a batch into two concurrent calls. That does not pay if each call must wait
         // for the disk or for replicas. Whether the server lists any is not known yet.
         if !self.config.wait_aof && matches!(self.config.wait_replicas, 0 | ALL_REPLICAS) {
-            capabilities = capabilities.pipelining_batches();
+            capabilities = capabilities.with_calls(CallMode::PipelinedBatches);
         }
         capabilities
     }
@@ -143,15 +131,20 @@ impl Publisher for RedisPublisher {
     }
 
     async fn publish(&self, events: &[Envelope]) -> PublishReport {
-        self.publish_batch(events, Order::Any).await
+        let mut report = PublishReport::unfilled(events.len());
+        let mut batch = Batch::plan(events, BatchOrder::of(events), &self.template, &self.config, &mut report);
+        if batch.is_empty() {
+            return report;
+        }
+
+        if let Err(error) = self.send(&mut batch, &mut report).await {
+            batch.fail_remaining(&error, &mut report);
+        }
+        report
     }
 
-    fn can_batch_in_order(&self, _event: &Envelope) -> bool {
+    fn accepts_ordered_batches(&self, _event: &Envelope) -> bool {
         true
-    }
-
-    async fn publish_in_order(&self, events: &[Envelope]) -> PublishReport {
-        self.publish_batch(events, Order::PerAggregate).await
     }
 
     async fn check(&self) -> Result<(), PublishError> {

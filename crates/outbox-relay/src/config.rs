@@ -7,7 +7,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use outbox_core::units::format_duration;
-use outbox_core::{Capabilities, ConfigError, Envelope, Errors, Filter, Publisher};
+use outbox_core::{CallMode, Capabilities, ConfigError, Envelope, Errors, Filter, Publisher};
 
 const MIB: usize = 1024 * 1024;
 
@@ -19,6 +19,13 @@ pub(crate) const LONG_CALL_WINDOW: usize = 120_000;
 
 /// The normal duration of a long call at most: it may just miss a sync, and wait for a slow one.
 pub(crate) const LONG_CALL: Duration = Duration::from_secs(3);
+
+/// The header that names the outbox of an event, on a relay that serves many.
+#[cfg_attr(not(feature = "postgres"), expect(unreachable_pub, reason = "exported with the PostgreSQL outboxes"))]
+pub const NAME_HEADER: &str = "outbox-name";
+
+/// The longest that a health check may take.
+pub(crate) const MAX_PROBE_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// The longest route name that the `buckets` table accepts.
 const MAX_NAME_BYTES: usize = 63;
@@ -65,7 +72,7 @@ pub struct RouteConfig {
     /// The maximum number of events that were passed to the publisher and are not yet deleted from the outbox. It also
     /// bounds duplicates after a crash. Default 2000.
     ///
-    /// If the publisher [acknowledges periodically](Capabilities::acknowledges_periodically), as Redis does, the route
+    /// If the publisher [takes long batches](CallMode::LongBatches), as Redis does, the route
     /// raises that default to 120,000, unless it was set with [`with_window`](Self::with_window). Half of the window,
     /// in events and in bytes, then replaces the smaller limits on a publish call, and is queued for the next call.
     pub window: usize,
@@ -95,7 +102,7 @@ pub struct RouteConfig {
     pub(crate) is_window_set: bool,
     /// Whether the publisher acknowledges periodically, so that each call should carry all that it can.
     pub(crate) has_long_calls: bool,
-    /// The most concurrent requests for each of these topics. It replaces the publisher's `max_requests_per_topic`.
+    /// The most concurrent requests for each of these topics. It replaces the publisher's limit per topic.
     pub(crate) topic_concurrency: BTreeMap<String, usize>,
     /// Set if several events may share a request.
     pub(crate) grouping: Option<Grouping>,
@@ -205,7 +212,7 @@ impl RouteConfig {
         self
     }
 
-    /// Replaces the publisher's `max_requests_per_topic` for one topic, as a consumer does for a handler.
+    /// Replaces the publisher's limit per topic for one topic, as a consumer does for a handler.
     #[doc(hidden)]
     #[must_use]
     pub fn with_topic_concurrency(mut self, topic: impl Into<String>, requests: usize) -> Self {
@@ -239,7 +246,7 @@ impl RouteConfig {
             self.grouping = Grouping::of_requests(capabilities);
         }
 
-        self.has_long_calls = capabilities.acknowledges_periodically;
+        self.has_long_calls = capabilities.calls == CallMode::LongBatches;
         if self.has_long_calls && !self.is_window_set && self.window == DEFAULT_WINDOW {
             self.window = LONG_CALL_WINDOW;
         }
@@ -405,7 +412,7 @@ pub trait GroupRules: Debug + Send + Sync {
     fn starts_slice(&self, first: &Envelope) -> bool;
 }
 
-/// How a route forms groups. It applies only if the publisher sets `max_requests` and can batch events in order.
+/// How a route forms groups. It applies only if the publisher takes requests and accepts ordered batches.
 #[derive(Debug, Clone)]
 pub(crate) struct Grouping {
     /// The maximum number of events in a group, which is at least 2.
@@ -416,7 +423,7 @@ pub(crate) struct Grouping {
 impl Grouping {
     /// Returns the grouping for a publisher whose requests carry several events, such as a webhook with batches.
     fn of_requests(capabilities: Capabilities) -> Option<Self> {
-        let size = capabilities.max_events_per_request.filter(|size| *size > 1)?;
+        let size = capabilities.calls.requests()?.events_per_request.filter(|size| *size > 1)?;
         Some(Self { size, rules: Arc::new(FullRequests) })
     }
 }

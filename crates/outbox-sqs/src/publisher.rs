@@ -108,7 +108,7 @@ impl Publisher for SqsPublisher {
         let capabilities = Capabilities::CAUTIOUS
             .with_max_event_bytes(self.config.max_message_bytes)
             .with_publish_duration(2 * self.config.request_timeout, "request_timeout", "2 × request_timeout");
-        if self.config.is_fifo() { capabilities.deduplicating_silently() } else { capabilities }
+        if self.config.is_fifo() { capabilities.deduplicating() } else { capabilities }
     }
 
     fn topic<'a>(&'a self, _event: &'a Envelope) -> Cow<'a, str> {

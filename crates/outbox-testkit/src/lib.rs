@@ -57,7 +57,7 @@
 //! - To test a service, start with [`Expected`](expected::Expected) and [`MemoryPublisher`](memory::MemoryPublisher),
 //!   and read `docs/guides/testing.md` in the repository.
 //! - To add a broker, implement [`PublisherHarness`](publisher_suite::PublisherHarness) and read
-//!   `docs/guides/implementing-a-publisher.md`. This crate's `tests/it/own_publisher.rs` is a complete example.
+//!   `docs/guides/embedding.md`. This crate's `tests/it/own_publisher.rs` is a complete example.
 //! - To add a database, implement [`StoreHarness`](store_suite::StoreHarness), as `tests/it/memory_store.rs` does.
 
 pub mod expected;

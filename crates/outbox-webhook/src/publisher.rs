@@ -18,9 +18,9 @@ use http_body_util::Full;
 use hyper_util::client::legacy::Client;
 use hyper_util::client::legacy::connect::Connect;
 use hyper_util::rt::{TokioExecutor, TokioTimer};
-use outbox_core::unstable::publish_first_of_each_aggregate;
 use outbox_core::{
-    Capabilities, ConfigError, Envelope, ErrorKind, Errors, Outcome, PublishError, PublishReport, Publisher, Receipt,
+    CallMode, Capabilities, ConfigError, Envelope, ErrorKind, Errors, Outcome, PublishError, PublishReport, Publisher,
+    Receipt, RequestLimits,
 };
 use parking_lot::Mutex;
 use tokio::sync::{Semaphore, SemaphorePermit};
@@ -344,22 +344,21 @@ impl Publisher for WebhookPublisher {
     }
 
     fn capabilities(&self) -> Capabilities {
-        let requests = self.config.max_in_flight;
-        let mut capabilities = Capabilities::CAUTIOUS
+        let mut limits = RequestLimits::new(self.config.max_in_flight);
+        limits.events_per_request = self.config.max_batch_events;
+        if self.is_template() {
+            // Limit each URL to three quarters of the request slots, so that one hung URL cannot starve the others.
+            limits.per_topic = Some((limits.total * 3 / 4).max(1));
+        }
+
+        Capabilities::CAUTIOUS
             .with_max_event_bytes(self.config.max_message_bytes)
-            .with_max_requests(requests)
+            .with_calls(CallMode::Requests(limits))
             .with_publish_duration(
                 self.max_publish_time(),
                 "request_timeout",
                 "request_timeout + connect_timeout + 8s queue wait",
-            );
-        capabilities.max_events_per_request = self.config.max_batch_events;
-        if !self.is_template() {
-            return capabilities;
-        }
-
-        // Limit each URL to three quarters of the request slots, so that one hung URL cannot starve the others.
-        capabilities.with_max_requests_per_topic((requests * 3 / 4).max(1))
+            )
     }
 
     fn topic<'a>(&'a self, event: &'a Envelope) -> Cow<'a, str> {
@@ -389,15 +388,8 @@ impl Publisher for WebhookPublisher {
         }
     }
 
-    fn can_batch_in_order(&self, _: &Envelope) -> bool {
+    fn accepts_ordered_batches(&self, _: &Envelope) -> bool {
         self.batch_sizes.is_some()
-    }
-
-    async fn publish_in_order(&self, events: &[Envelope]) -> PublishReport {
-        match self.batch_sizes {
-            Some(_) => self.publish(events).await,
-            None => publish_first_of_each_aggregate(self, events).await,
-        }
     }
 
     async fn check(&self) -> Result<(), PublishError> {

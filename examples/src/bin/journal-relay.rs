@@ -7,16 +7,12 @@
 //! path = "orders.journal"
 //! ```
 
-use std::borrow::Cow;
 use std::error::Error;
 use std::io::{self, Write as _};
 use std::path::{Path, PathBuf};
 use std::process::ExitCode;
-use std::sync::atomic::{AtomicBool, Ordering::Relaxed};
 
-use outbox_core::{
-    Capabilities, Envelope, ErrorKind, Headers, Payload, PublishError, PublishReport, Publisher, Receipt,
-};
+use outbox_core::{Envelope, ErrorKind, Headers, Payload, PublishError, PublishReport, Publisher, Receipt};
 use outbox_relay::HandlerError;
 use outbox_relay::cli::Cli;
 
@@ -38,19 +34,14 @@ struct JournalConfig {
 #[derive(Debug)]
 struct Journal {
     path: PathBuf,
-    is_closed: AtomicBool,
 }
 
 impl Journal {
     fn new(config: JournalConfig) -> io::Result<Self> {
-        Ok(Self { path: std::path::absolute(config.path)?, is_closed: AtomicBool::new(false) })
+        Ok(Self { path: std::path::absolute(config.path)? })
     }
 
     async fn append(&self, lines: String) -> Result<(), PublishError> {
-        if self.is_closed.load(Relaxed) {
-            return Err(PublishError::new(ErrorKind::Unavailable, "the journal is closed"));
-        }
-
         let path = self.path.clone();
         let writing = tokio::task::spawn_blocking(move || write_durably(&path, &lines));
         writing.await.map_err(unconfirmed)?
@@ -75,14 +66,6 @@ fn unconfirmed(error: impl Error + Send + Sync + 'static) -> PublishError {
 
 #[async_trait::async_trait]
 impl Publisher for Journal {
-    fn capabilities(&self) -> Capabilities {
-        Capabilities::CAUTIOUS
-    }
-
-    fn topic<'a>(&'a self, _: &'a Envelope) -> Cow<'a, str> {
-        self.path.to_string_lossy()
-    }
-
     async fn publish(&self, events: &[Envelope]) -> PublishReport {
         let mut lines = String::new();
         for event in events {
@@ -96,9 +79,5 @@ impl Publisher for Journal {
 
     async fn check(&self) -> Result<(), PublishError> {
         self.append(String::new()).await
-    }
-
-    async fn close(&self) {
-        self.is_closed.store(true, Relaxed);
     }
 }

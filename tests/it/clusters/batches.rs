@@ -9,7 +9,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering::Relaxed};
 
 use async_trait::async_trait;
-use outbox_core::{Capabilities, Envelope, EventId, PublishError, PublishReport, Publisher};
+use outbox_core::{BatchOrder, Capabilities, Envelope, EventId, PublishError, PublishReport, Publisher};
 use outbox_relay::OnDead;
 use uuid::Uuid;
 
@@ -150,18 +150,17 @@ impl Publisher for Observed {
     }
 
     async fn publish(&self, events: &[Envelope]) -> PublishReport {
-        self.record(events, self.inner.publish(events).await)
-    }
-
-    fn can_batch_in_order(&self, event: &Envelope) -> bool {
-        self.pipelines || self.inner.can_batch_in_order(event)
-    }
-
-    async fn publish_in_order(&self, events: &[Envelope]) -> PublishReport {
+        let mut sent = events.to_vec();
         if self.pipelines {
-            return self.publish(events).await;
+            for event in &mut sent {
+                event.batch_order = BatchOrder::Any;
+            }
         }
-        self.record(events, self.inner.publish_in_order(events).await)
+        self.record(events, self.inner.publish(&sent).await)
+    }
+
+    fn accepts_ordered_batches(&self, event: &Envelope) -> bool {
+        self.pipelines || self.inner.accepts_ordered_batches(event)
     }
 
     async fn check(&self) -> Result<(), PublishError> {

@@ -4,6 +4,7 @@ use krafka::error::ErrorCode;
 use krafka::testing::{ApiKey, Control, FakeBroker};
 use outbox_core::{Envelope, ErrorKind, Outcome, Payload, PublishError, Publisher};
 use outbox_fixtures::kafka::{client, has_topic_config, set_topic_config};
+use outbox_testkit::publisher_suite::ordered;
 use outbox_testkit::services::kafka::create_topic;
 use tokio::task::block_in_place;
 
@@ -20,7 +21,7 @@ fn aggregate_events(sizes: impl IntoIterator<Item = usize>) -> Vec<Envelope> {
 }
 
 async fn in_order(publisher: &dyn Publisher, events: &[Envelope]) -> Vec<Outcome> {
-    publisher.publish_in_order(events).await.into_outcomes(events.len())
+    publisher.publish(&ordered(events)).await.into_outcomes(events.len())
 }
 
 /// Asserts that the acknowledged events are a prefix, and returns its length.
@@ -104,7 +105,7 @@ async fn ordered_batching_is_disabled_if_topic_size_limit_is_neither_readable_no
     let (config, events) = (new_config(broker.bootstrap_servers()).with_topic("orders"), aggregate_events([300; 10]));
     let publisher = connect(config.clone());
     assert_eq!(prefix(&in_order(&publisher, &events).await), 1);
-    assert!(!publisher.can_batch_in_order(&events[0]));
+    assert!(!publisher.accepts_ordered_batches(&events[0]));
     assert!(publisher.unbatched_topics().await.unwrap()[0].contains("grant DESCRIBE_CONFIGS on the topic"));
 
     let publisher = connect(config.with_topic_max_bytes(1 << 20));
@@ -130,7 +131,7 @@ async fn disabling_ordered_batches_sends_one_event_per_aggregate() {
     let config = new_config(broker.bootstrap_servers()).with_topic("orders").with_ordered_batches(false);
     for config in [config.clone(), config.with_topic_max_bytes(1 << 20)] {
         let (publisher, events) = (connect(config), aggregate_events([300; 10]));
-        assert!(!publisher.can_batch_in_order(&events[0]));
+        assert!(!publisher.accepts_ordered_batches(&events[0]));
         assert_eq!(prefix(&in_order(&publisher, &events).await), 1);
         assert_eq!(publisher.unbatched_topics().await.unwrap(), [""; 0]);
     }

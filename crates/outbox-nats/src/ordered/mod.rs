@@ -1,4 +1,4 @@
-//! Implements `publish_in_order`, which sends several events of an aggregate at once.
+//! Publishes ordered batches, which have several events of an aggregate.
 //!
 //! If two messages are sent on their own, the second can be stored although the first was rejected. An aggregate's
 //! events can therefore travel together only in a [batch](crate::batch), of which the stream always stores a prefix. A
@@ -36,7 +36,7 @@ use crate::encode::Encoder;
 use crate::error::Fault;
 use crate::transmit::{SendResult, Transmitter};
 
-/// One call of `publish_in_order`.
+/// One publish call with an ordered batch.
 #[derive(Clone, Copy)]
 pub(crate) struct OrderedCall<'a> {
     pub(crate) config: &'a NatsConfig,

@@ -1,4 +1,4 @@
-//! Decides how each event of a `publish_in_order` call is sent: in a batch, as a standalone message, or not yet.
+//! Decides how each event of an ordered call is sent: in a batch, as a standalone message, or not yet.
 //!
 //! An event must never be stored without the earlier events of its aggregate. Only a batch ensures that, because the
 //! stream stores a prefix of it. An aggregate's first event is therefore always sent, but a later one only if it can

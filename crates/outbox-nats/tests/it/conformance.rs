@@ -6,7 +6,7 @@ use std::time::Duration;
 use async_nats::jetstream::stream::{Config, DiscardPolicy};
 use async_trait::async_trait;
 use outbox_core::wire::{RENAMED_PREFIX, decode_header, percent_decode};
-use outbox_core::{Capabilities, Publisher};
+use outbox_core::{CallMode, Capabilities, Publisher};
 use outbox_nats::{NatsConfig, NatsPublisher};
 use outbox_testkit::proxy::{FaultProxy, Mode};
 use outbox_testkit::publisher_suite::{Arrived, Fault, PATIENCE, PublisherHarness};
@@ -84,7 +84,10 @@ fn decoded(message: &Arrived) -> Arrived {
 #[async_trait]
 impl PublisherHarness for Harness {
     fn claims(&self) -> Capabilities {
-        Capabilities::CAUTIOUS.deduplicating().pipelining_batches().with_max_event_bytes(MAX_MESSAGE_BYTES)
+        Capabilities::CAUTIOUS
+            .deduplicating()
+            .with_calls(CallMode::PipelinedBatches)
+            .with_max_event_bytes(MAX_MESSAGE_BYTES)
     }
 
     async fn publisher(&self) -> Arc<dyn Publisher> {

@@ -7,7 +7,7 @@ use async_nats::jetstream::stream::RetentionPolicy;
 use outbox_core::{ErrorKind, Provision, Publisher as _, Receipt};
 use outbox_nats::{NatsPublisher, OnUnroutable};
 use outbox_testkit::proxy::{FaultProxy, Mode};
-use outbox_testkit::publisher_suite::AGGREGATE_TYPE;
+use outbox_testkit::publisher_suite::{AGGREGATE_TYPE, ordered};
 use outbox_testkit::services::nats::Version;
 
 use crate::fixture::{
@@ -50,7 +50,7 @@ async fn events_wait_until_a_consumer_matches_their_subject(version: Version) {
     add_consumer(&namespace, "placed").await;
     assert_eq!(publisher.partly_consumed_streams().await.unwrap(), [namespace.prefix.as_str()]);
     publish_until_confirmed(&publisher, &batch[0]).await;
-    let outcomes = publisher.publish_in_order(&batch).await.into_outcomes(3);
+    let outcomes = publisher.publish(&ordered(&batch)).await.into_outcomes(3);
     assert_all_ok(&outcomes[..1]);
     assert_eq!(error(&outcomes[1]).kind(), ErrorKind::Misconfigured);
     assert!(error(&outcomes[2]).is_deferred());

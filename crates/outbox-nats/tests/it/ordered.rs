@@ -8,6 +8,7 @@ use std::time::Duration;
 use futures_util::StreamExt as _;
 use outbox_core::{Envelope, ErrorKind, Outcome, Payload, PublishError, Publisher};
 use outbox_nats::NatsPublisher;
+use outbox_testkit::publisher_suite::ordered;
 use outbox_testkit::services::nats::Version;
 use serde_json::{Value, json};
 
@@ -42,7 +43,7 @@ async fn batching(config: Value) -> Namespace {
 }
 
 async fn in_order(publisher: &dyn Publisher, events: &[Envelope]) -> Vec<Outcome> {
-    publisher.publish_in_order(events).await.into_outcomes(events.len())
+    publisher.publish(&ordered(events)).await.into_outcomes(events.len())
 }
 
 /// Publishes ordered batches and resends deferred events, as the relay does, until an event fails. Returns the number
@@ -90,7 +91,7 @@ async fn stream_without_batch_support_gets_one_event_per_call(version: Version) 
     let namespace = Namespace::with_stream(&url).await;
     let (publisher, events) = (namespace.publisher(), aggregate_events("one", [300; 5]));
     assert_eq!(drain(&publisher, &events).await, (5, None));
-    assert!(!publisher.can_batch_in_order(&events[0]));
+    assert!(!publisher.accepts_ordered_batches(&events[0]));
     assert_eq!(publisher.unbatched_streams().await.unwrap(), [namespace.prefix.as_str()]);
     assert_stored(&namespace, &events).await;
 }
@@ -143,7 +144,7 @@ async fn disabling_ordered_batches_sends_one_event_per_call() {
     let publisher = NatsPublisher::connect(namespace.config().with_ordered_batches(false)).unwrap();
     let events = aggregate_events("one", [300; 5]);
     assert_eq!(drain(&publisher, &events).await, (5, None));
-    assert!(!publisher.can_batch_in_order(&events[0]));
+    assert!(!publisher.accepts_ordered_batches(&events[0]));
     assert_stored(&namespace, &events).await;
 }
 
@@ -225,7 +226,7 @@ mod slow {
         let publisher = NatsPublisher::connect(namespace.config().with_user_and_password("relay", "x")).unwrap();
         let events = aggregate_events("one", [300; 6]);
         assert_eq!(drain(&publisher, &events).await, (6, None));
-        assert!(!publisher.can_batch_in_order(&events[0]));
+        assert!(!publisher.accepts_ordered_batches(&events[0]));
         assert_stored(namespace, &events).await;
         let obstacle = publisher.batching_obstacle().await.unwrap().unwrap();
         assert!(obstacle.contains(reason), "{obstacle}");

@@ -17,7 +17,8 @@ use std::time::Duration;
 
 use async_trait::async_trait;
 use outbox_core::{
-    Capabilities, Envelope, ErrorKind, PublishError, PublishReport, Publisher, Receipt, StoreError, StoreErrorKind,
+    CallMode, Capabilities, Envelope, ErrorKind, PublishError, PublishReport, Publisher, Receipt, StoreError,
+    StoreErrorKind,
 };
 use parking_lot::Mutex;
 use sqlx::postgres::PgRow;
@@ -206,7 +207,7 @@ impl Publisher for Copier {
     fn capabilities(&self) -> Capabilities {
         // A batch stays in order, because one statement copies all of it. Pipelining affects only speed. A route uses
         // only the capabilities that all its destinations have, so a queue without it would slow the others down.
-        Capabilities::CAUTIOUS.keeping_order_in_batch().pipelining_batches()
+        Capabilities::CAUTIOUS.keeping_order_in_batch().with_calls(CallMode::PipelinedBatches)
     }
 
     fn describe(&self) -> String {
@@ -232,9 +233,6 @@ impl Publisher for Copier {
     async fn check(&self) -> Result<(), PublishError> {
         Box::pin(self.copy(&[])).await.map(drop)
     }
-
-    /// The connections belong to the store, which closes them.
-    async fn close(&self) {}
 }
 
 /// How a call of [`Copier::copy`] has ended.

@@ -3,7 +3,6 @@
 //! An event that is published directly could overtake those in the leftover queue. While it has events, the relay
 //! therefore copies new events into it too. `Queues` closes it once it is empty.
 
-use std::borrow::Cow;
 use std::sync::{Arc, OnceLock};
 
 use async_trait::async_trait;
@@ -37,37 +36,29 @@ impl Switch {
         }
     }
 
-    /// Copies the events into the leftover, if that still receives copies.
-    async fn try_enqueue(&self, events: &[Envelope]) -> Routing {
-        let Some((queues, handle)) = self.attached.get() else { return Routing::Direct };
+    /// Copies the events into the leftover. Returns `None` if that no longer receives copies.
+    async fn try_enqueue(&self, events: &[Envelope]) -> Option<PublishReport> {
+        let (queues, handle) = self.attached.get()?;
         if !handle.receives_copies() {
-            return Routing::Direct;
+            return None;
         }
 
         let copied = Box::pin(handle.copier.copy(events)).await;
         if !matches!(copied, Ok(CopyOutcome::QueueInactive)) {
-            return Routing::Queue(report(copied, events.len()));
+            return Some(report(copied, events.len()));
         }
 
         // Another relay has probably found the queue empty and closed it. If `close_empty` confirms that, it stops
         // the copies here too. Otherwise the events fail, and are retried.
         match Box::pin(queues.close_empty()).await {
-            Ok(()) if !handle.receives_copies() => Routing::Direct,
-            Ok(()) => Routing::Queue(report(copied, events.len())),
+            Ok(()) if !handle.receives_copies() => None,
+            Ok(()) => Some(report(copied, events.len())),
             Err(error) => {
                 let error = PublishError::new(ErrorKind::Unavailable, error.to_string());
-                Routing::Queue(report(Err(error), events.len()))
+                Some(report(Err(error), events.len()))
             }
         }
     }
-}
-
-/// Where a batch of events goes.
-enum Routing {
-    /// To the destination itself. The caller has yet to publish it.
-    Direct,
-    /// To the leftover, with this result.
-    Queue(PublishReport),
 }
 
 #[async_trait]
@@ -80,30 +71,15 @@ impl Publisher for Switch {
         self.direct.capabilities()
     }
 
-    fn destination_topics(&self, event: &Envelope) -> Vec<String> {
-        self.direct.destination_topics(event)
-    }
-
-    fn topic<'a>(&'a self, event: &'a Envelope) -> Cow<'a, str> {
-        self.direct.topic(event)
-    }
-
     async fn publish(&self, events: &[Envelope]) -> PublishReport {
         match self.try_enqueue(events).await {
-            Routing::Queue(report) => report,
-            Routing::Direct => self.direct.publish(events).await,
+            Some(report) => report,
+            None => self.direct.publish(events).await,
         }
     }
 
-    fn can_batch_in_order(&self, event: &Envelope) -> bool {
-        self.direct.can_batch_in_order(event)
-    }
-
-    async fn publish_in_order(&self, events: &[Envelope]) -> PublishReport {
-        match self.try_enqueue(events).await {
-            Routing::Queue(report) => report,
-            Routing::Direct => self.direct.publish_in_order(events).await,
-        }
+    fn accepts_ordered_batches(&self, event: &Envelope) -> bool {
+        self.direct.accepts_ordered_batches(event)
     }
 
     async fn check(&self) -> Result<(), PublishError> {
@@ -111,9 +87,5 @@ impl Publisher for Switch {
             Some((_, handle)) if handle.receives_copies() => handle.copier.check().await,
             _ => self.direct.check().await,
         }
-    }
-
-    async fn close(&self) {
-        self.direct.close().await;
     }
 }

@@ -6,6 +6,7 @@ use outbox_core::{Envelope, ErrorKind, Outcome, Publisher as _};
 use outbox_fixtures::publishing::{deliver_in_order, error, events, events_of_one_aggregate, publish};
 use outbox_fixtures::webhook::Reply;
 use outbox_pubsub::{OnUnroutable, PubSubPublisher};
+use outbox_testkit::publisher_suite::ordered;
 
 use crate::fixture::{Stub, config, refusal, success};
 
@@ -31,7 +32,7 @@ fn summary(outcomes: &[Outcome]) -> Vec<&'static str> {
 async fn each_aggregate_gets_its_own_request() {
     let stub = Stub::start(success).await;
 
-    let outcomes = stub.publisher("orders").publish_in_order(&events_of("aaabbc")).await.into_outcomes(6);
+    let outcomes = stub.publisher("orders").publish(&ordered(&events_of("aaabbc"))).await.into_outcomes(6);
 
     assert_eq!(summary(&outcomes), ["stored"; 6]);
     let mut sizes: Vec<usize> = stub.publishes().iter().map(|call| call.messages().len()).collect();
@@ -62,8 +63,8 @@ async fn only_an_event_that_was_sent_alone_is_blamed_for_a_schema_error() {
     let mut events = events_of("aaaa");
     "invalid".clone_into(&mut events[2].event_type);
 
-    let first = publisher.publish_in_order(&events).await.into_outcomes(4);
-    let second = publisher.publish_in_order(&events[2..]).await.into_outcomes(2);
+    let first = publisher.publish(&ordered(&events)).await.into_outcomes(4);
+    let second = publisher.publish(&ordered(&events[2..])).await.into_outcomes(2);
 
     assert_eq!(summary(&first), ["stored", "stored", "deferred", "deferred"]);
     assert_eq!(summary(&second), ["failed", "deferred"]);

@@ -5,7 +5,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use async_trait::async_trait;
-use outbox_core::{Capabilities, Publisher};
+use outbox_core::{CallMode, Capabilities, Publisher};
 use outbox_fixtures::redis::{Entry, private_server_with, read_stream};
 use outbox_redis::RedisConfig;
 use outbox_testkit::proxy::{FaultProxy, Mode};
@@ -60,7 +60,7 @@ fn message(mut entry: Entry) -> Arrived {
 #[async_trait]
 impl PublisherHarness for Harness {
     fn claims(&self) -> Capabilities {
-        Capabilities::CAUTIOUS.deduplicating().acknowledging_periodically().with_max_event_bytes(MAX_MESSAGE_BYTES)
+        Capabilities::CAUTIOUS.deduplicating().with_calls(CallMode::LongBatches).with_max_event_bytes(MAX_MESSAGE_BYTES)
     }
 
     async fn publisher(&self) -> Arc<dyn Publisher> {

@@ -4,6 +4,7 @@ use outbox_core::{Envelope, ErrorKind, EventId, NewEvent, Outcome, Payload, Publ
 use outbox_fixtures::publishing::LONG_TIMEOUT;
 use outbox_fixtures::redis::{command, read_stream};
 use outbox_redis::{RedisConfig, RedisPublisher};
+use outbox_testkit::publisher_suite::ordered;
 use uuid::Uuid;
 
 pub(crate) fn event(aggregate_id: &str, event_type: &str) -> Envelope {
@@ -27,7 +28,7 @@ pub(crate) fn connect(config: RedisConfig) -> RedisPublisher {
 
 /// Publishes an ordered batch.
 pub(crate) async fn publish(publisher: &dyn Publisher, events: &[Envelope]) -> Vec<Outcome> {
-    publisher.publish_in_order(events).await.into_outcomes(events.len())
+    publisher.publish(&ordered(events)).await.into_outcomes(events.len())
 }
 
 /// Publishes events that must succeed, and returns whether each was a duplicate.

@@ -12,8 +12,9 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use futures_util::FutureExt as _;
+use outbox_core::unstable::panic_text;
 use outbox_core::{
-    Confirmed, Envelope, ErrorKind, Lane, NewEvent, Ownership, Payload, PublishError, Publisher, ReadBatch,
+    BatchOrder, Confirmed, Envelope, ErrorKind, Lane, NewEvent, Ownership, Payload, PublishError, Publisher, ReadBatch,
     ReadRequest, Store, StoreError, StoreErrorKind, WriteBackStatus,
 };
 use tokio::sync::Mutex;
@@ -21,17 +22,10 @@ use tokio::time::{Instant, timeout};
 
 use super::command::{Acked, Command, LockedIds, Published, Response, StoreResult, Write};
 use super::shared::SharedRoute;
-use super::task::panic_text;
 use super::window::InFlight;
 use crate::RouteConfig;
+use crate::config::{MAX_PROBE_TIMEOUT, NAME_HEADER};
 use crate::telemetry::{LiveCounters, LogLimit};
-
-/// The header that names the outbox of an event, on a relay that serves many.
-#[cfg_attr(not(feature = "postgres"), expect(unreachable_pub, reason = "exported with the PostgreSQL outboxes"))]
-pub const NAME_HEADER: &str = "outbox-name";
-
-/// The longest that a health check may take.
-pub(crate) const MAX_PROBE_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// Makes all calls of one route to the store and the publisher.
 #[derive(Debug)]
@@ -145,10 +139,14 @@ impl Executor {
     async fn publish(&self, batch: &mut [InFlight]) -> Published {
         // The events of one ordering key are adjacent in a batch, so comparing neighbours is enough.
         let has_repeated_key = batch.windows(2).any(|pair| pair[0].event.key == pair[1].event.key);
+        let order = if has_repeated_key { BatchOrder::PerAggregate } else { BatchOrder::Any };
+        for in_flight in batch.iter_mut() {
+            in_flight.event.envelope.batch_order = order;
+        }
 
         // The publisher needs a slice of envelopes. Moving them out and back avoids cloning them.
         let envelopes: Vec<Envelope> = batch.iter_mut().map(take_envelope).collect();
-        let result = self.call_publisher(&envelopes, has_repeated_key).await;
+        let result = self.call_publisher(&envelopes).await;
         for (in_flight, envelope) in batch.iter_mut().zip(envelopes) {
             in_flight.event.envelope = envelope;
         }
@@ -157,15 +155,8 @@ impl Executor {
     }
 
     /// Publishes within the timeout, and catches a panic.
-    async fn call_publisher(&self, envelopes: &[Envelope], has_repeated_key: bool) -> Published {
-        let call = async {
-            // Some publishers keep the order in every call. The others must be asked to.
-            if has_repeated_key && !self.publisher.capabilities().keeps_order_in_batch {
-                self.publisher.publish_in_order(envelopes).await
-            } else {
-                self.publisher.publish(envelopes).await
-            }
-        };
+    async fn call_publisher(&self, envelopes: &[Envelope]) -> Published {
+        let call = async { self.publisher.publish(envelopes).await };
 
         let limit = self.config.publish_timeout;
         match timeout(limit, AssertUnwindSafe(call).catch_unwind()).await {

@@ -55,14 +55,10 @@ mod wakeups;
 mod window;
 mod yielding;
 
-pub(crate) use self::executor::MAX_PROBE_TIMEOUT;
 pub use self::idle::Rest;
 pub use self::relay::{Relay, RelayBuilder, RelayHealth};
 pub use self::task::RunError;
-pub(crate) use self::task::panic_text;
 pub use self::validation::RouteError;
 
-#[cfg_attr(not(feature = "postgres"), allow(unreachable_pub, reason = "only `outboxes` exports it"))]
-pub use self::executor::NAME_HEADER;
 #[cfg(feature = "postgres")]
 pub(crate) use self::{report::ProblemSource, shared::SharedRoute, validation::check as check_routes};

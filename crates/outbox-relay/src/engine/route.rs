@@ -25,6 +25,7 @@ use super::quota::Quota;
 use super::report::ProblemSource;
 use super::task::{RunError, pause};
 use super::yielding::Yielding;
+use crate::publishers::fan_out::destination_stats;
 use crate::telemetry::{Reporter, RouteHealth};
 use crate::{PollWakeup, RouteConfig};
 
@@ -79,7 +80,7 @@ impl Route {
 
         // If the publisher has several destinations, the route's metrics include the statistics of each.
         let counters = Arc::clone(&reporter.counters);
-        counters.recorded.watch_destinations(&publisher.destination_stats());
+        counters.recorded.watch_destinations(&destination_stats(&*publisher));
 
         let executor = Executor {
             config,

@@ -1,8 +1,8 @@
 //! Cancellation and failure of the engine's tasks.
 
-use std::any::Any;
 use std::time::Duration;
 
+use outbox_core::unstable::panic_text;
 use tokio::task::JoinError;
 use tokio_util::sync::CancellationToken;
 
@@ -32,17 +32,6 @@ impl RunError {
     #[must_use]
     pub fn route(&self) -> &str {
         &self.route
-    }
-}
-
-/// Returns the message of a caught panic.
-pub(crate) fn panic_text(panic: &(dyn Any + Send)) -> String {
-    if let Some(text) = panic.downcast_ref::<&str>() {
-        (*text).to_owned()
-    } else if let Some(text) = panic.downcast_ref::<String>() {
-        text.clone()
-    } else {
-        "no message".to_owned()
     }
 }
 

@@ -55,7 +55,7 @@ pub use self::health::{OutboxState, OutboxStatus, PgOutboxesHealth};
 use self::retention::RetentionPolicy;
 use self::supervisor::Supervisor;
 use crate::RouteConfig;
-pub use crate::engine::NAME_HEADER;
+pub use crate::config::NAME_HEADER;
 
 /// The timeout for closing a publisher.
 const CLOSE_TIMEOUT: Duration = Duration::from_secs(5);

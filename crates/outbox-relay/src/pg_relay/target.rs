@@ -14,6 +14,7 @@ use outbox_core::{ConfigError, Publisher};
 use outbox_pg::queues::{Configured, Queues, Switch};
 
 use super::destination::Destination;
+use crate::publishers::fan_out::destination_stats;
 use crate::{FanOut, RouteConfig};
 
 /// Everything that one route sends its events to. The variants differ in who builds the fan-out, if there is one.
@@ -117,9 +118,9 @@ impl Target {
 /// Returns the destination names under which the store knows a [`Target::Publisher`].
 ///
 /// A publisher has no name of its own, so it goes by that of its route. If it is a `FanOut` that the user has built, it
-/// also goes by the names of its destinations. The `Publisher` trait reveals those only through their statistics.
+/// also goes by the names of its destinations.
 fn names_of_publisher(publisher: &dyn Publisher, route: &str) -> Vec<String> {
-    let mut names: Vec<String> = publisher.destination_stats().iter().map(|stats| stats.name().to_owned()).collect();
+    let mut names: Vec<String> = destination_stats(publisher).iter().map(|stats| stats.name().to_owned()).collect();
     names.push(route.to_owned());
     names
 }

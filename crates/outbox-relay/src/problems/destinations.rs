@@ -5,7 +5,7 @@ use std::sync::{Arc, Weak};
 use std::time::Duration;
 
 use futures_util::future::join_all;
-use outbox_core::Publisher;
+use outbox_core::{Concern, Publisher};
 use parking_lot::Mutex;
 use tokio::time::Instant;
 
@@ -53,12 +53,12 @@ impl DestinationWatch {
             tokio::time::sleep(INTERVAL).await;
             let publishers: Vec<_> = self.publishers.iter().filter_map(Weak::upgrade).collect();
 
-            let answers = join_all(publishers.iter().map(|publisher| publisher.shortage())).await;
+            let answers = join_all(publishers.iter().map(|publisher| publisher.warnings(Concern::Space))).await;
             record(&self.shortage, answers.into_iter().flatten().next(), "a destination is nearly full");
 
             if Instant::now() >= next_inspection {
                 let inspected: Vec<_> = self.inspected.iter().filter_map(Weak::upgrade).collect();
-                let answers = join_all(inspected.iter().map(|publisher| publisher.risks())).await;
+                let answers = join_all(inspected.iter().map(|publisher| publisher.warnings(Concern::Settings))).await;
                 let risks: Vec<_> = answers.into_iter().flatten().take(MAX_RISKS).collect();
                 let found = if risks.is_empty() { None } else { Some(risks.join("; ")) };
                 record(&self.risks, found, "a destination can lose or reorder events");
@@ -92,9 +92,7 @@ fn record(current: &Mutex<Option<String>>, found: Option<String>, message: &str)
 
 #[cfg(test)]
 mod tests {
-    use std::borrow::Cow;
-
-    use outbox_core::{Capabilities, Envelope, PublishError, PublishReport, Receipt};
+    use outbox_core::{Envelope, PublishReport, Receipt};
 
     use super::*;
 
@@ -103,26 +101,12 @@ mod tests {
 
     #[async_trait::async_trait]
     impl Publisher for MemoryStream {
-        fn capabilities(&self) -> Capabilities {
-            Capabilities::CAUTIOUS
-        }
-
-        fn topic<'a>(&'a self, _: &'a Envelope) -> Cow<'a, str> {
-            Cow::Borrowed("orders")
-        }
-
         async fn publish(&self, events: &[Envelope]) -> PublishReport {
             events.iter().map(|_| Ok(Receipt::confirmed())).collect()
         }
 
-        async fn check(&self) -> Result<(), PublishError> {
-            Ok(())
-        }
-
-        async fn close(&self) {}
-
-        async fn risks(&self) -> Vec<String> {
-            vec!["it has memory storage".to_owned()]
+        async fn warnings(&self, concern: Concern) -> Vec<String> {
+            if concern == Concern::Settings { vec!["it has memory storage".to_owned()] } else { Vec::new() }
         }
     }
 

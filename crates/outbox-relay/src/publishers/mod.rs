@@ -2,7 +2,6 @@
 
 pub(crate) mod fan_out;
 mod handler;
-pub(crate) mod method;
 mod stdout;
 #[cfg(any(feature = "postgres", feature = "traces"))]
 pub(crate) mod traced;

@@ -8,11 +8,11 @@ use std::sync::Arc;
 use async_trait::async_trait;
 use outbox_core::unstable::mark_route_headers;
 use outbox_core::{
-    Capabilities, Envelope, Headers, IntoPublisher, MessageTemplate, Payload, PublishError, PublishReport, Publisher,
+    BatchOrder, Capabilities, Envelope, Headers, IntoPublisher, MessageTemplate, Payload, PublishError, PublishReport,
+    Publisher,
 };
 
 use super::handler::{HandlerError, classify};
-use super::method::Method;
 
 /// Receives the stored event and the copy that is sent.
 type Change = dyn Fn(&Envelope, &mut Envelope) -> Result<(), PublishError> + Send + Sync;
@@ -89,45 +89,10 @@ impl Transform {
         self
     }
 
-    fn apply(&self, event: &Envelope) -> Result<Envelope, PublishError> {
+    pub(super) fn apply(&self, event: &Envelope) -> Result<Envelope, PublishError> {
         let mut changed = event.clone();
         (self.change)(event, &mut changed)?;
         Ok(changed)
-    }
-
-    /// Changes the events, and publishes those for which that succeeds.
-    async fn apply_and_publish(&self, events: &[Envelope], method: Method) -> PublishReport {
-        let is_ordered = method == Method::PublishInOrder || self.inner.capabilities().keeps_order_in_batch;
-        let mut report = PublishReport::unfilled(events.len());
-
-        // The events to publish, and the index of each in `events`.
-        let mut changed = Vec::new();
-        let mut changed_indexes = Vec::new();
-        let mut failed_aggregates = HashSet::new();
-        for (index, event) in events.iter().enumerate() {
-            let aggregate = (&event.aggregate_type, &event.aggregate_id);
-            if failed_aggregates.contains(&aggregate) {
-                report.set(index, Err(PublishError::deferred()));
-                continue;
-            }
-
-            match self.apply(event) {
-                Ok(event) => {
-                    changed.push(event);
-                    changed_indexes.push(index);
-                }
-                Err(error) => {
-                    report.set(index, Err(error));
-                    // The aggregate's later events must not overtake this one.
-                    if is_ordered {
-                        failed_aggregates.insert(aggregate);
-                    }
-                }
-            }
-        }
-
-        report.merge(&changed_indexes, method.call(&*self.inner, &changed).await);
-        report
     }
 }
 
@@ -158,29 +123,43 @@ impl Publisher for Transform {
         Cow::Owned(topic.into_owned())
     }
 
-    fn destination_topics(&self, event: &Envelope) -> Vec<String> {
-        let changed = self.apply(event);
-        self.inner.destination_topics(changed.as_ref().unwrap_or(event))
-    }
-
     async fn publish(&self, events: &[Envelope]) -> PublishReport {
-        self.apply_and_publish(events, Method::Publish).await
+        let is_ordered =
+            BatchOrder::of(events) == BatchOrder::PerAggregate || self.inner.capabilities().keeps_order_in_batch;
+        let mut report = PublishReport::unfilled(events.len());
+
+        // The events to publish, and the index of each in `events`.
+        let mut changed = Vec::new();
+        let mut changed_indexes = Vec::new();
+        let mut failed_aggregates = HashSet::new();
+        for (index, event) in events.iter().enumerate() {
+            let aggregate = (&event.aggregate_type, &event.aggregate_id);
+            if failed_aggregates.contains(&aggregate) {
+                report.set(index, Err(PublishError::deferred()));
+                continue;
+            }
+
+            match self.apply(event) {
+                Ok(event) => {
+                    changed.push(event);
+                    changed_indexes.push(index);
+                }
+                Err(error) => {
+                    report.set(index, Err(error));
+                    // The aggregate's later events must not overtake this one.
+                    if is_ordered {
+                        failed_aggregates.insert(aggregate);
+                    }
+                }
+            }
+        }
+
+        report.merge(&changed_indexes, self.inner.publish(&changed).await);
+        report
     }
 
-    fn can_batch_in_order(&self, event: &Envelope) -> bool {
-        self.apply(event).is_ok_and(|event| self.inner.can_batch_in_order(&event))
-    }
-
-    async fn publish_in_order(&self, events: &[Envelope]) -> PublishReport {
-        self.apply_and_publish(events, Method::PublishInOrder).await
-    }
-
-    async fn check(&self) -> Result<(), PublishError> {
-        self.inner.check().await
-    }
-
-    async fn close(&self) {
-        self.inner.close().await;
+    fn accepts_ordered_batches(&self, event: &Envelope) -> bool {
+        self.apply(event).is_ok_and(|event| self.inner.accepts_ordered_batches(&event))
     }
 }
 

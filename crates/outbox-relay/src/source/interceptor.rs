@@ -6,7 +6,6 @@
 //! | One that no configured route matches | It is rejected, and so holds back its aggregate: see `routing.rs` |
 //! | One of a discard route that does not run | It is dropped |
 
-use std::borrow::Cow;
 use std::collections::HashSet;
 use std::sync::Arc;
 
@@ -16,7 +15,6 @@ use outbox_pg::inbox::LocalQueue;
 
 use super::redriven::Redecoder;
 use super::routing::Routing;
-use crate::publishers::method::Method;
 
 #[derive(Debug)]
 pub(super) struct Interceptor {
@@ -90,17 +88,9 @@ impl Interceptor {
         }
     }
 
-    async fn send(&self, events: &[Envelope], method: Method) -> PublishReport {
-        if !events.iter().any(|event| self.intercepts(event)) {
-            return method.call(&*self.inner, events).await;
-        }
-        // The future is large, so it is kept on the heap.
-        Box::pin(self.resolve_and_send(events, method)).await
-    }
-
     /// An aggregate's successes must be a prefix of its events. An intercepted event is therefore resolved only if it is
     /// the first of its aggregate in the batch, and the events behind it are deferred.
-    async fn resolve_and_send(&self, events: &[Envelope], method: Method) -> PublishReport {
+    async fn resolve_and_send(&self, events: &[Envelope]) -> PublishReport {
         let mut report = PublishReport::unfilled(events.len());
         let mut to_send = Vec::new();
         let mut indexes = Vec::new();
@@ -131,7 +121,7 @@ impl Interceptor {
             }
         }
 
-        report.merge(&indexes, method.call(&*self.inner, &to_send).await);
+        report.merge(&indexes, self.inner.publish(&to_send).await);
         report
     }
 }
@@ -146,31 +136,15 @@ impl Publisher for Interceptor {
         self.inner.capabilities()
     }
 
-    fn topic<'a>(&'a self, event: &'a Envelope) -> Cow<'a, str> {
-        self.inner.topic(event)
-    }
-
-    fn destination_topics(&self, event: &Envelope) -> Vec<String> {
-        self.inner.destination_topics(event)
-    }
-
     async fn publish(&self, events: &[Envelope]) -> PublishReport {
-        self.send(events, Method::Publish).await
+        if !events.iter().any(|event| self.intercepts(event)) {
+            return self.inner.publish(events).await;
+        }
+        // The future is large, so it is kept on the heap.
+        Box::pin(self.resolve_and_send(events)).await
     }
 
-    fn can_batch_in_order(&self, event: &Envelope) -> bool {
-        !self.intercepts(event) && self.inner.can_batch_in_order(event)
-    }
-
-    async fn publish_in_order(&self, events: &[Envelope]) -> PublishReport {
-        self.send(events, Method::PublishInOrder).await
-    }
-
-    async fn check(&self) -> Result<(), PublishError> {
-        self.inner.check().await
-    }
-
-    async fn close(&self) {
-        self.inner.close().await;
+    fn accepts_ordered_batches(&self, event: &Envelope) -> bool {
+        !self.intercepts(event) && self.inner.accepts_ordered_batches(event)
     }
 }

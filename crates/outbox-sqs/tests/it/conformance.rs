@@ -67,7 +67,11 @@ fn connect(config: SqsConfig) -> Arc<dyn Publisher> {
 impl PublisherHarness for Harness {
     fn claims(&self) -> Capabilities {
         let claims = Capabilities::CAUTIOUS.with_max_event_bytes(MAX_MESSAGE_BYTES);
-        if self.kind == Kind::Fifo { claims.deduplicating_silently() } else { claims }
+        if self.kind == Kind::Fifo { claims.deduplicating() } else { claims }
+    }
+
+    fn reports_duplicates(&self) -> bool {
+        false
     }
 
     fn overhead(&self, event: &Envelope) -> usize {

@@ -7,7 +7,9 @@ use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use async_trait::async_trait;
-use outbox_core::{Capabilities, Envelope, ErrorKind, Outcome, PublishError, PublishReport, Publisher, Receipt};
+use outbox_core::{
+    BatchOrder, Capabilities, Envelope, ErrorKind, Outcome, PublishError, PublishReport, Publisher, Receipt,
+};
 use tokio::sync::watch;
 
 use super::arrivals::{Delivered, PublisherView, State};
@@ -39,6 +41,7 @@ type Topic = Box<dyn Fn(&Envelope) -> String + Send + Sync>;
 /// ```
 pub struct MemoryPublisher {
     capabilities: Capabilities,
+    reports_duplicates: bool,
     topic: Option<Topic>,
     latency: Duration,
     answer_timeout: Option<Duration>,
@@ -55,6 +58,7 @@ impl MemoryPublisher {
     pub fn new() -> Self {
         Self {
             capabilities: Capabilities::CAUTIOUS,
+            reports_duplicates: true,
             topic: None,
             latency: Duration::ZERO,
             answer_timeout: None,
@@ -69,6 +73,13 @@ impl MemoryPublisher {
     #[must_use]
     pub fn with_capabilities(mut self, capabilities: Capabilities) -> Self {
         self.capabilities = capabilities;
+        self
+    }
+
+    /// Sets whether the receipt of a deduplicated event says so. Default `true`.
+    #[must_use]
+    pub const fn with_duplicate_reports(mut self, reports: bool) -> Self {
+        self.reports_duplicates = reports;
         self
     }
 
@@ -94,7 +105,7 @@ impl MemoryPublisher {
         self
     }
 
-    /// Accepts [ordered batches](Publisher::publish_in_order). A batch delivers each aggregate's events up to the first
+    /// Accepts [ordered batches](BatchOrder::PerAggregate). A batch delivers each aggregate's events up to the first
     /// failure, at most `max_run` of them, and reports the rest as deferred.
     #[must_use]
     pub const fn with_ordered_batches(mut self, max_run: usize) -> Self {
@@ -229,7 +240,7 @@ impl MemoryPublisher {
         match scripted {
             Scripted::Confirm => {
                 deliver();
-                let is_reported = is_duplicate && self.capabilities.reports_duplicates;
+                let is_reported = is_duplicate && self.reports_duplicates;
                 Some(Ok(if is_reported { Receipt::duplicate() } else { Receipt::confirmed() }))
             }
             Scripted::ConfirmDuplicate => Some(Ok(Receipt::duplicate())),
@@ -383,15 +394,13 @@ impl Publisher for MemoryPublisher {
     }
 
     async fn publish(&self, events: &[Envelope]) -> PublishReport {
-        self.call(events, None).await
+        let needs_ordering =
+            BatchOrder::of(events) == BatchOrder::PerAggregate && !self.capabilities.keeps_order_in_batch;
+        self.call(events, needs_ordering.then_some(self.max_run.unwrap_or(1))).await
     }
 
-    fn can_batch_in_order(&self, _event: &Envelope) -> bool {
+    fn accepts_ordered_batches(&self, _event: &Envelope) -> bool {
         self.max_run.is_some()
-    }
-
-    async fn publish_in_order(&self, events: &[Envelope]) -> PublishReport {
-        self.call(events, Some(self.max_run.unwrap_or(1))).await
     }
 
     async fn check(&self) -> Result<(), PublishError> {

@@ -1,12 +1,12 @@
 //! Checks of delivered messages and their reported outcomes.
 
-use std::collections::HashMap;
+use std::collections::{HashMap, HashSet};
 
-use outbox_core::{Headers, Payload, Receipt};
+use outbox_core::{Envelope, Headers, Outcome, Payload, PublishError, Publisher, Receipt};
 
 use super::{
-    Fault, PublisherHarness, arrived_ids, event, events, fill, ids, kinds, not_claimed, partly_not_claimed, publish,
-    publish_all, publish_all_despite_throttling, sorted,
+    Fault, PublisherHarness, arrived_ids, event, events, fill, ids, kinds, not_claimed, ordered, partly_not_claimed,
+    publish, publish_all, publish_all_despite_throttling, sorted,
 };
 use crate::tier::workload;
 
@@ -124,7 +124,7 @@ pub async fn batch_order_matches_declared_capability(harness: &dyn PublisherHarn
 }
 
 /// If the publisher declares `deduplicates`, a repeated send is dropped; otherwise it is delivered. The receipt
-/// marks it as a duplicate only if the publisher declares `reports_duplicates`.
+/// marks it as a duplicate only if the harness claims `reports_duplicates`.
 pub async fn deduplication_matches_declared_capability(harness: &dyn PublisherHarness) {
     let publisher = harness.publisher().await;
     let batch = [event("one", 1)];
@@ -136,7 +136,7 @@ pub async fn deduplication_matches_declared_capability(harness: &dyn PublisherHa
     let arrived = arrived_ids(&harness.arrived(copies + 1).await);
     let id = batch[0].event_id.to_string();
     assert_eq!(arrived.iter().filter(|arrived| **arrived == id).count(), copies);
-    let is_reported = harness.claims().reports_duplicates;
+    let is_reported = harness.claims().deduplicates && harness.reports_duplicates();
     assert_eq!(again, if is_reported { Receipt::duplicate() } else { Receipt::confirmed() });
 }
 
@@ -156,8 +156,8 @@ pub async fn concurrent_publishes_deliver_every_event(harness: &dyn PublisherHar
     assert_eq!(sorted(arrived_ids(&harness.arrived(sent.len()).await)), sorted(sent));
 }
 
-/// [`Publisher::publish_in_order`](outbox_core::Publisher::publish_in_order) acknowledges a prefix of each aggregate's
-/// events and stores nothing else. An oversized event ends its aggregate's prefix and affects no other aggregate.
+/// An ordered batch acknowledges a prefix of each aggregate's events and stores nothing else. An oversized event ends
+/// its aggregate's prefix and affects no other aggregate.
 pub async fn ordered_batch_stores_prefix_of_each_aggregate(harness: &dyn PublisherHarness) {
     let publisher = harness.publisher().await;
     let mut pending: Vec<_> =
@@ -168,8 +168,7 @@ pub async fn ordered_batch_stores_prefix_of_each_aggregate(harness: &dyn Publish
     });
     let mut acknowledged = Vec::new();
     while !pending.is_empty() {
-        let report = tokio::time::timeout(super::PATIENCE, publisher.publish_in_order(&pending)).await;
-        let outcomes = report.expect("the call must be bounded").into_outcomes(pending.len());
+        let outcomes = publish_as_relay(&*publisher, &pending).await;
         let (mut stopped, mut blocked, mut deferred) = (Vec::new(), None, Vec::new());
         for (event, outcome) in pending.into_iter().zip(outcomes) {
             let is_behind = stopped.contains(&event.aggregate_id);
@@ -194,4 +193,23 @@ pub async fn ordered_batch_stores_prefix_of_each_aggregate(harness: &dyn Publish
     arrived.sort_by_key(|message| message.headers["aggregate-id"].clone());
     acknowledged.sort_by_key(|event| event.id);
     assert_eq!(arrived_ids(&arrived), ids(&acknowledged));
+}
+
+/// Publishes an ordered batch. Unless the publisher accepts one, only each aggregate's first event is sent, and the
+/// others are deferred.
+async fn publish_as_relay(publisher: &dyn Publisher, events: &[Envelope]) -> Vec<Outcome> {
+    if events.iter().any(|event| publisher.accepts_ordered_batches(event)) {
+        return publish(publisher, &ordered(events)).await;
+    }
+
+    let mut aggregates = HashSet::new();
+    let firsts: Vec<usize> =
+        (0..events.len()).filter(|&index| aggregates.insert(&events[index].aggregate_id)).collect();
+    let batch: Vec<Envelope> = firsts.iter().map(|&index| events[index].clone()).collect();
+
+    let mut outcomes = vec![Err(PublishError::deferred()); events.len()];
+    for (index, outcome) in firsts.into_iter().zip(publish(publisher, &batch).await) {
+        outcomes[index] = outcome;
+    }
+    outcomes
 }

@@ -17,8 +17,12 @@ pub async fn unreachable_broker_returns_unavailable(harness: &dyn PublisherHarne
     }
     let publisher = harness.impatient().await;
     assert_all(&publish(&*publisher, &events(20)).await, ErrorKind::Unavailable);
-    let error = publisher.check().await.expect_err("the broker is unavailable");
-    assert_eq!(error.kind(), ErrorKind::Unavailable, "{error}");
+    if harness.implements_check() {
+        let error = publisher.check().await.expect_err("the broker is unavailable");
+        assert_eq!(error.kind(), ErrorKind::Unavailable, "{error}");
+    } else {
+        partly_not_claimed("a health check");
+    }
     harness.set_fault(Fault::None).await;
     let batch = events(1);
     publish_until_confirmed(&*publisher, &batch[0]).await;
@@ -41,7 +45,9 @@ pub async fn lost_connection_is_never_reported_as_success(harness: &dyn Publishe
         let kind = outcome.expect_err("the broker is unavailable").kind();
         assert!(matches!(kind, ErrorKind::Unavailable | ErrorKind::Unconfirmed), "{kind}");
     }
-    publisher.check().await.expect_err("the broker is unavailable");
+    if harness.implements_check() {
+        publisher.check().await.expect_err("the broker is unavailable");
+    }
     assert_all(&publish(&*publisher, &events(20)).await, ErrorKind::Unavailable);
 }
 
@@ -135,7 +141,7 @@ pub async fn unresponsive_broker_times_out_as_unconfirmed(harness: &dyn Publishe
         return not_claimed("fault injection");
     }
     let check = timeout(PATIENCE, publisher.check()).await.expect("the check must be bounded");
-    if harness.check_awaits_response() {
+    if harness.implements_check() && harness.check_awaits_response() {
         assert_eq!(check.expect_err("the broker hangs").kind(), ErrorKind::Unavailable);
     }
 }

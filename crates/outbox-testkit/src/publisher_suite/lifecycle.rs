@@ -5,8 +5,8 @@ use std::sync::Arc;
 use outbox_core::{ErrorKind, PublishError};
 
 use super::{
-    Fault, PATIENCE, PublisherHarness, arrived_ids, assert_all, assert_delivered, events, partly_not_claimed, publish,
-    publish_all, publish_all_despite_throttling,
+    Fault, PATIENCE, PublisherHarness, arrived_ids, assert_all, assert_delivered, events, not_claimed,
+    partly_not_claimed, publish, publish_all, publish_all_despite_throttling,
 };
 use crate::tier::workload;
 
@@ -46,6 +46,9 @@ async fn poll_once<F: Future>(mut future: std::pin::Pin<&mut F>) -> bool {
 
 /// `close` is idempotent. Afterwards nothing is sent, and `publish` and `check` return `Unavailable`.
 pub async fn closed_publisher_returns_unavailable(harness: &dyn PublisherHarness) {
+    if !harness.implements_close() {
+        return not_claimed("closing");
+    }
     let publisher = harness.publisher().await;
     let sent = events(3);
     publish_all(&*publisher, &sent).await;
@@ -53,7 +56,9 @@ pub async fn closed_publisher_returns_unavailable(harness: &dyn PublisherHarness
         tokio::time::timeout(PATIENCE, publisher.close()).await.expect("close must be bounded");
     }
     assert_all(&publish(&*publisher, &events(3)).await, ErrorKind::Unavailable);
-    assert_eq!(publisher.check().await.map_err(|error| error.kind()), Err(ErrorKind::Unavailable));
+    if harness.implements_check() {
+        assert_eq!(publisher.check().await.map_err(|error| error.kind()), Err(ErrorKind::Unavailable));
+    }
     assert_eq!(harness.arrived(3).await.len(), 3);
 
     let unused = harness.publisher().await;

@@ -21,7 +21,8 @@ use async_trait::async_trait;
 use bytes::Bytes;
 use outbox_core::wire::{original_name, rename};
 use outbox_core::{
-    Capabilities, Envelope, ErrorKind, EventId, Headers, NewEvent, Outcome, Payload, PublishError, Publisher, Receipt,
+    BatchOrder, Capabilities, Envelope, ErrorKind, EventId, Headers, NewEvent, Outcome, Payload, PublishError,
+    Publisher, Receipt,
 };
 use outbox_services::process::HANG_GUARD;
 use uuid::Uuid;
@@ -88,6 +89,21 @@ pub trait PublisherHarness: Send + Sync {
     /// The default, `None`, skips the part of the check `outage_is_not_reported_as_event_failure` that needs it.
     async fn failing(&self) -> Option<Arc<dyn Publisher>> {
         None
+    }
+
+    /// Whether the receipt of a deduplicated event is [`Receipt::duplicate`]. Return `false` if the broker is silent.
+    fn reports_duplicates(&self) -> bool {
+        true
+    }
+
+    /// Return `false` if the publisher has the default `Publisher::check`, which notices no outage.
+    fn implements_check(&self) -> bool {
+        true
+    }
+
+    /// Return `false` if the publisher has the default `Publisher::close`, which does nothing.
+    fn implements_close(&self) -> bool {
+        true
     }
 
     /// Whether `Publisher::check` waits for a response. Return `false` if the protocol has no harmless request, so that
@@ -251,6 +267,16 @@ macro_rules! publisher_suite {
     };
 }
 
+/// Copies events into an [ordered batch](BatchOrder::PerAggregate), to test a publisher that accepts those.
+#[must_use]
+pub fn ordered(events: &[Envelope]) -> Vec<Envelope> {
+    let mut batch = events.to_vec();
+    for event in &mut batch {
+        event.batch_order = BatchOrder::PerAggregate;
+    }
+    batch
+}
+
 /// Creates an event with `number` as its row ID and in its payload.
 fn event(aggregate_id: &str, number: i64) -> Envelope {
     Envelope::new(
@@ -314,7 +340,8 @@ async fn publish_all_despite_throttling(publisher: &dyn Publisher, events: &[Env
                 match outcome {
                     Ok(receipt) => assert_eq!(receipt, Receipt::confirmed()),
                     Err(error) => {
-                        let may_defer = publisher.capabilities().max_events_per_request.is_some();
+                        let requests = publisher.capabilities().calls.requests();
+                        let may_defer = requests.is_some_and(|limits| limits.events_per_request.is_some());
                         let is_deferred = may_defer && error.is_deferred();
                         assert!(is_deferred || error.kind() == ErrorKind::Throttled, "{}", error.report());
                         throttled.push(event);

@@ -1,4 +1,4 @@
-//! The example for `docs/guides/implementing-a-publisher.md`: a custom publisher and its conformance test harness.
+//! The example for `docs/guides/embedding.md`: a custom publisher and its conformance test harness.
 
 use std::borrow::Cow;
 use std::collections::BTreeMap;
@@ -127,24 +127,50 @@ fn encode(event: &Envelope, records: &mut Vec<u8>) -> Result<(), PublishError> {
     Ok(())
 }
 
+/// The same journal behind the smallest publisher, which leaves every optional method at its default.
+#[derive(Debug)]
+struct PublishOnly(JournalPublisher);
+
+#[async_trait]
+impl Publisher for PublishOnly {
+    async fn publish(&self, events: &[Envelope]) -> PublishReport {
+        self.0.publish(events).await
+    }
+}
+
 struct Journal {
     directory: tempfile::TempDir,
+    is_publish_only: bool,
 }
 
 impl Journal {
     fn path(&self) -> PathBuf {
         self.directory.path().join("journal")
     }
+
+    fn publisher_at(&self, path: PathBuf) -> Arc<dyn Publisher> {
+        let publisher = JournalPublisher::new(path, PATIENCE);
+        if self.is_publish_only { Arc::new(PublishOnly(publisher)) } else { Arc::new(publisher) }
+    }
 }
 
 #[async_trait]
 impl PublisherHarness for Journal {
     fn claims(&self) -> Capabilities {
-        Capabilities::CAUTIOUS.with_max_event_bytes(MAX_EVENT_BYTES)
+        let cautious = Capabilities::CAUTIOUS;
+        if self.is_publish_only { cautious } else { cautious.with_max_event_bytes(MAX_EVENT_BYTES) }
+    }
+
+    fn implements_check(&self) -> bool {
+        !self.is_publish_only
+    }
+
+    fn implements_close(&self) -> bool {
+        !self.is_publish_only
     }
 
     async fn publisher(&self) -> Arc<dyn Publisher> {
-        Arc::new(JournalPublisher::new(self.path(), PATIENCE))
+        self.publisher_at(self.path())
     }
 
     async fn impatient(&self) -> Arc<dyn Publisher> {
@@ -152,7 +178,7 @@ impl PublisherHarness for Journal {
     }
 
     async fn lost(&self) -> Option<Arc<dyn Publisher>> {
-        Some(Arc::new(JournalPublisher::new(self.directory.path().join("missing"), PATIENCE)))
+        Some(self.publisher_at(self.directory.path().join("missing")))
     }
 
     async fn arrived(&self, _count: usize) -> Vec<Arrived> {
@@ -182,11 +208,23 @@ impl PublisherHarness for Journal {
 }
 
 fn journal() -> std::future::Ready<Option<Journal>> {
-    let journal = Journal { directory: tempfile::tempdir().unwrap() };
+    harness(false)
+}
+
+fn publish_only_journal() -> std::future::Ready<Option<Journal>> {
+    harness(true)
+}
+
+fn harness(is_publish_only: bool) -> std::future::Ready<Option<Journal>> {
+    let journal = Journal { directory: tempfile::tempdir().unwrap(), is_publish_only };
     std::fs::write(journal.path(), "").unwrap();
     std::future::ready(Some(journal))
 }
 
 mod contract {
     outbox_testkit::publisher_suite!(super::journal);
+}
+
+mod publish_only {
+    outbox_testkit::publisher_suite!(super::publish_only_journal);
 }

@@ -23,24 +23,25 @@ mod silent {
 }
 
 fn cautious_harness() -> std::future::Ready<Option<InMemory>> {
-    harness(Capabilities::CAUTIOUS)
+    harness(Capabilities::CAUTIOUS, true)
 }
 
 fn capable_harness() -> std::future::Ready<Option<InMemory>> {
-    harness(Capabilities::CAUTIOUS.keeping_order_in_batch().deduplicating().with_max_event_bytes(1 << 20))
+    harness(Capabilities::CAUTIOUS.keeping_order_in_batch().deduplicating().with_max_event_bytes(1 << 20), true)
 }
 
 fn silent_harness() -> std::future::Ready<Option<InMemory>> {
-    harness(Capabilities::CAUTIOUS.deduplicating_silently())
+    harness(Capabilities::CAUTIOUS.deduplicating(), false)
 }
 
-fn harness(claims: Capabilities) -> std::future::Ready<Option<InMemory>> {
+fn harness(claims: Capabilities, reports_duplicates: bool) -> std::future::Ready<Option<InMemory>> {
     let shared = Shared { fault: Fault::None, sent: HashMap::new(), publishers: Vec::new() };
-    std::future::ready(Some(InMemory { claims, shared: Arc::new(Mutex::new(shared)) }))
+    std::future::ready(Some(InMemory { claims, reports_duplicates, shared: Arc::new(Mutex::new(shared)) }))
 }
 
 struct InMemory {
     claims: Capabilities,
+    reports_duplicates: bool,
     shared: Arc<Mutex<Shared>>,
 }
 
@@ -64,7 +65,7 @@ impl InMemory {
                 Fault::CutReplies => Scripted::DeliverAndForget,
                 Fault::Blackhole => Scripted::hold(&Hold::new(), Scripted::Forget),
             });
-        let publisher = Arc::new(publisher);
+        let publisher = Arc::new(publisher.with_duplicate_reports(self.reports_duplicates));
         let mut shared = self.shared.lock().unwrap();
         if shared.fault == Fault::Refuse {
             publisher.set_down();
@@ -78,6 +79,10 @@ impl InMemory {
 impl PublisherHarness for InMemory {
     fn claims(&self) -> Capabilities {
         self.claims
+    }
+
+    fn reports_duplicates(&self) -> bool {
+        self.reports_duplicates
     }
 
     async fn publisher(&self) -> Arc<dyn Publisher> {

@@ -7,7 +7,7 @@ use std::time::Duration;
 use async_trait::async_trait;
 use base64::prelude::{BASE64_STANDARD, Engine as _};
 use outbox_core::unstable::write_json_object;
-use outbox_core::{Capabilities, Envelope, Publisher};
+use outbox_core::{CallMode, Capabilities, Envelope, Publisher, RequestLimits};
 use outbox_fixtures::certificates::{Authority, Validity};
 use outbox_testkit::proxy::{FaultProxy, Mode};
 use outbox_testkit::publisher_suite::{Arrived, Fault, PublisherHarness};
@@ -122,9 +122,11 @@ fn connect(config: WebhookConfig) -> Arc<dyn Publisher> {
 #[async_trait]
 impl PublisherHarness for Harness {
     fn claims(&self) -> Capabilities {
-        let mut claims = Capabilities::CAUTIOUS.with_max_event_bytes(self.config.max_message_bytes);
-        claims.max_events_per_request = self.config.max_batch_events;
-        claims.with_max_requests(DEFAULT_MAX_IN_FLIGHT)
+        let mut limits = RequestLimits::new(DEFAULT_MAX_IN_FLIGHT);
+        limits.events_per_request = self.config.max_batch_events;
+        Capabilities::CAUTIOUS
+            .with_max_event_bytes(self.config.max_message_bytes)
+            .with_calls(CallMode::Requests(limits))
     }
 
     fn overhead(&self, event: &Envelope) -> usize {

@@ -7,7 +7,7 @@ use outbox_fixtures::nats::{client, context};
 use outbox_fixtures::wait::guarded;
 use outbox_nats::{NatsConfig, NatsPublisher};
 use outbox_testkit::proxy::FaultProxy;
-use outbox_testkit::publisher_suite::EVENT_TYPE;
+use outbox_testkit::publisher_suite::{EVENT_TYPE, ordered};
 use outbox_testkit::services::nats::Version;
 
 use crate::fixture::{
@@ -85,7 +85,8 @@ async fn each_of_many_denied_subjects_fails_without_a_timeout(version: Version) 
             event.event_type = format!("type{number}");
         }
 
-        let call = if is_ordered { publisher.publish_in_order(&batch) } else { publisher.publish(&batch) };
+        let batch = if is_ordered { ordered(&batch) } else { batch };
+        let call = publisher.publish(&batch);
         let outcomes = guarded("every event has an outcome", call).await.into_outcomes(batch.len());
 
         for (event, outcome) in batch.iter().zip(&outcomes) {

@@ -4,7 +4,7 @@ use std::borrow::Cow;
 use std::sync::Arc;
 
 use async_trait::async_trait;
-use outbox_core::{Capabilities, Envelope, PublishError, PublishReport, Publisher, Receipt};
+use outbox_core::{Capabilities, Envelope, PublishReport, Publisher, Receipt};
 
 use super::{Broker, Support};
 use crate::cli::settings::table::DISCARD;
@@ -41,10 +41,4 @@ impl Publisher for Discard {
     async fn publish(&self, events: &[Envelope]) -> PublishReport {
         events.iter().map(|_| Ok(Receipt::dropped())).collect()
     }
-
-    async fn check(&self) -> Result<(), PublishError> {
-        Ok(())
-    }
-
-    async fn close(&self) {}
 }

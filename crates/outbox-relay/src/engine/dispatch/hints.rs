@@ -4,10 +4,11 @@
 use std::borrow::Cow;
 use std::panic::{AssertUnwindSafe, catch_unwind};
 
+use outbox_core::unstable::panic_text;
 use outbox_core::{Envelope, Publisher};
 
 use crate::engine::event::Event;
-use crate::engine::task::panic_text;
+use crate::publishers::fan_out::destination_topics;
 
 /// The message with which the publisher has panicked.
 pub(super) struct PublisherPanic(pub(super) String);
@@ -29,9 +30,9 @@ pub(super) fn topic_if_valid<'a>(publisher: &'a dyn Publisher, event: &'a Event)
 
 /// Returns the event's topic at each target, if the publisher sends every event to several (a fan-out).
 pub(super) fn fan_out_topics(publisher: &dyn Publisher, event: &Envelope) -> Vec<String> {
-    catch_unwind(AssertUnwindSafe(|| publisher.destination_topics(event))).unwrap_or_default()
+    catch_unwind(AssertUnwindSafe(|| destination_topics(publisher, event))).unwrap_or_default()
 }
 
-pub(super) fn can_batch_in_order(publisher: &dyn Publisher, event: &Envelope) -> bool {
-    catch_unwind(AssertUnwindSafe(|| publisher.can_batch_in_order(event))).unwrap_or(false)
+pub(super) fn accepts_ordered_batches(publisher: &dyn Publisher, event: &Envelope) -> bool {
+    catch_unwind(AssertUnwindSafe(|| publisher.accepts_ordered_batches(event))).unwrap_or(false)
 }

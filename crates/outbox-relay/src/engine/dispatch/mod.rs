@@ -78,7 +78,7 @@ impl<'a> Dispatch<'a> {
         destination.hand_over(cx.now);
 
         let capabilities = publisher.capabilities();
-        cx.reporter.set_has_handlers(capabilities.topics_are_handlers);
+        cx.reporter.set_has_handlers(capabilities.calls.has_handlers());
         let sender = Sender::new(cx, publisher, capabilities, destination);
         cx.queue.set_retry_limits(sender.calls.retry_limits(cx));
 

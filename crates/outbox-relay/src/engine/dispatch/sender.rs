@@ -64,7 +64,7 @@ impl<'a> Sender<'a> {
             publisher,
             capabilities,
             destination,
-            topics: Topics::new(cx.config.probe_max, capabilities.topics_are_handlers),
+            topics: Topics::new(cx.config.probe_max, capabilities.calls.has_handlers()),
             acks,
             calls: Calls::new(cx, capabilities),
 

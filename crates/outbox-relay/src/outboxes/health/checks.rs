@@ -9,6 +9,7 @@ use outbox_core::Publisher;
 use crate::RouteHealth;
 use crate::outboxes::discovery::Source;
 use crate::problems::{Code, Problem};
+use crate::publishers::fan_out::destination_stats;
 use crate::telemetry::Reporter;
 
 /// The state of one source of outboxes.
@@ -75,7 +76,7 @@ impl RouteState {
 
     /// Includes the statistics of the publisher's destinations, if it has several, in the route's metrics from now on.
     pub(super) fn register_destination_stats(&self, publisher: &dyn Publisher) {
-        self.base_metrics.counters.recorded.watch_destinations(&publisher.destination_stats());
+        self.base_metrics.counters.recorded.watch_destinations(&destination_stats(publisher));
     }
 
     /// Keeps the counts of a relay that has stopped, so that the totals never decrease.

@@ -1,24 +1,33 @@
 //! Combines the capabilities and errors of several destinations. Pure.
 
-use outbox_core::{Capabilities, ErrorKind, PublishError};
+use outbox_core::{CallMode, Capabilities, ErrorKind, PublishError};
 
 /// Returns the guarantees that both destinations give, the lower of each limit, and the longer publish duration.
 pub(super) fn capabilities(mut one: Capabilities, other: Capabilities) -> Capabilities {
     one.keeps_order_in_batch &= other.keeps_order_in_batch;
     one.deduplicates &= other.deduplicates;
-    one.reports_duplicates &= other.reports_duplicates;
-    one.pipelines_batches &= other.pipelines_batches;
-    one.acknowledges_periodically &= other.acknowledges_periodically;
-    one.topics_are_handlers &= other.topics_are_handlers;
-
     one.max_event_bytes = lower(one.max_event_bytes, other.max_event_bytes);
-    one.max_requests = lower(one.max_requests, other.max_requests);
-    one.max_requests_per_topic = lower(one.max_requests_per_topic, other.max_requests_per_topic);
-    one.max_events_per_request = lower(one.max_events_per_request, other.max_events_per_request);
+    one.calls = calls(one.calls, other.calls);
 
     let durations = one.publish_duration.into_iter().chain(other.publish_duration);
     one.publish_duration = durations.max_by_key(|duration| duration.max);
     one
+}
+
+/// If either destination takes requests, so does the fan-out. Any other mode must be common to both.
+fn calls(one: CallMode, other: CallMode) -> CallMode {
+    let limits = match (one.requests(), other.requests()) {
+        (None, None) => return if one == other { one } else { CallMode::Batches },
+        (Some(limits), None) | (None, Some(limits)) => limits,
+        (Some(mut limits), Some(others)) => {
+            limits.total = limits.total.min(others.total);
+            limits.per_topic = lower(limits.per_topic, others.per_topic);
+            limits.events_per_request = lower(limits.events_per_request, others.events_per_request);
+            limits
+        }
+    };
+
+    if one.has_handlers() && other.has_handlers() { CallMode::Handlers(limits) } else { CallMode::Requests(limits) }
 }
 
 /// Returns the lower of two limits, where `None` is no limit.

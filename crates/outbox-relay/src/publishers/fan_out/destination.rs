@@ -6,11 +6,9 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use futures_util::FutureExt as _;
-use outbox_core::{DestinationStats, Envelope, ErrorKind, Outcome, PublishError, PublishReport, Publisher};
+use outbox_core::unstable::panic_text;
+use outbox_core::{DestinationStats, Envelope, ErrorKind, Outcome, PublishError, Publisher};
 use tokio::time::timeout;
-
-use crate::engine::panic_text;
-use crate::publishers::method::Method;
 
 /// A publisher, with its name and statistics.
 #[derive(Debug)]
@@ -33,17 +31,13 @@ impl Destination {
         format!("{}: {}", self.name(), self.publisher.topic(event))
     }
 
-    pub(super) fn can_batch_in_order(&self, event: &Envelope) -> bool {
-        self.publisher.capabilities().keeps_order_in_batch || self.publisher.can_batch_in_order(event)
+    pub(super) fn accepts_ordered_batches(&self, event: &Envelope) -> bool {
+        self.publisher.capabilities().keeps_order_in_batch || self.publisher.accepts_ordered_batches(event)
     }
 
-    pub(super) async fn publish(
-        &self,
-        events: &[Envelope],
-        method: Method,
-        limit: Duration,
-    ) -> Result<Answer, BatchPanic> {
-        let call = AssertUnwindSafe(self.call(events, method)).catch_unwind();
+    pub(super) async fn publish(&self, events: &[Envelope], limit: Duration) -> Result<Answer, BatchPanic> {
+        let call = async { self.publisher.publish(&self.with_own_send_keys(events)).await };
+        let call = AssertUnwindSafe(call).catch_unwind();
 
         let mut splits = Vec::new();
         let outcomes = match timeout(limit, call).await {
@@ -69,17 +63,6 @@ impl Destination {
 
         self.stats.record_publish(&outcomes);
         Ok(Answer { outcomes, splits })
-    }
-
-    async fn call(&self, events: &[Envelope], method: Method) -> PublishReport {
-        let events = self.with_own_send_keys(events);
-
-        // A publisher that keeps the order of every batch needs no ordered call.
-        if method == Method::PublishInOrder && !self.publisher.capabilities().keeps_order_in_batch {
-            self.publisher.publish_in_order(&events).await
-        } else {
-            self.publisher.publish(&events).await
-        }
     }
 
     /// Adds the destination's name to the events' send keys, because two destinations can share a topic. That takes a

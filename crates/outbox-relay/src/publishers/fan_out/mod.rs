@@ -10,6 +10,7 @@ mod failure;
 mod progress;
 mod responses;
 
+use std::any::Any;
 use std::borrow::Cow;
 use std::collections::HashSet;
 use std::panic::resume_unwind;
@@ -20,15 +21,15 @@ use async_trait::async_trait;
 use futures_util::future::join_all;
 use outbox_core::unstable::fan_out_address;
 use outbox_core::{
-    BrokerObject, Capabilities, ConfigError, DestinationStats, Envelope, Outcome, Provision, ProvisionError,
-    PublishError, PublishReport, Publisher, Receipt,
+    BatchOrder, BrokerObject, Capabilities, Concern, ConfigError, DestinationStats, Envelope, Outcome, Provision,
+    ProvisionError, PublishError, PublishReport, Publisher, Receipt,
 };
 
 use self::destination::{BatchPanic, Destination};
 use self::progress::{Acks, Progress};
 use self::responses::{Responses, Sent};
-use super::method::Method;
-use crate::engine::MAX_PROBE_TIMEOUT;
+use super::Transform;
+use crate::config::MAX_PROBE_TIMEOUT;
 
 /// How the description of every fan-out begins.
 pub(crate) const DESCRIPTION_PREFIX: &str = "fan-out to ";
@@ -115,41 +116,13 @@ impl FanOut {
         self
     }
 
-    /// Sends the events to all destinations, and reports an event as published if all of them have acknowledged it.
-    async fn publish_to_all(&self, events: &[Envelope], method: Method) -> PublishReport {
-        let earlier_acks = self.progress.recall(events);
-        let mut sent = self.send_to_all(events, &earlier_acks, method).await;
-        let splits: Vec<_> = sent.iter_mut().flat_map(|sent| sent.answer.splits.drain(..)).collect();
-        let responses = responses::by_event(&self.destinations, sent, earlier_acks);
-
-        // For events A and B of one aggregate, an ordered call must not confirm B if A has failed. The destinations
-        // cannot ensure that: if `progress` was full and has forgotten only the acknowledgement of A, then A is sent
-        // again alone, and may fail although B is complete.
-        let is_ordered = method == Method::PublishInOrder || self.capabilities.keeps_order_in_batch;
-        let mut failed_aggregates = HashSet::new();
-
-        let mut outcomes: Vec<Outcome> = Vec::with_capacity(events.len());
-        for (event, Responses { acks, failures }) in events.iter().zip(responses) {
-            let aggregate = (&event.aggregate_type, &event.aggregate_id);
-            let outcome = match failure::combined_error(self, event, failures) {
-                Some(error) => {
-                    failed_aggregates.insert(aggregate);
-                    Err(error)
-                }
-                None if is_ordered && failed_aggregates.contains(&aggregate) => Err(PublishError::deferred()),
-                None => Ok(acks.receipt()),
-            };
-            outcomes.push(outcome);
-        }
-
-        // The relay does not retry a published event, so its acknowledgements are no longer needed.
-        self.progress.forget(acknowledged(events, &outcomes).map(|(event, _)| event));
-        PublishReport::from_iter(outcomes).with_splits(splits)
+    fn topics(&self, event: &Envelope) -> Vec<String> {
+        self.destinations.iter().map(|destination| destination.labelled_topic(event)).collect()
     }
 
     /// Calls all destinations concurrently, and returns one entry for each.
-    async fn send_to_all(&self, events: &[Envelope], earlier_acks: &[Acks], method: Method) -> Vec<Sent> {
-        let calls = (0..self.destinations.len()).map(|index| self.send(index, events, earlier_acks, method));
+    async fn send_to_all(&self, events: &[Envelope], earlier_acks: &[Acks]) -> Vec<Sent> {
+        let calls = (0..self.destinations.len()).map(|index| self.send(index, events, earlier_acks));
         let results: Result<Vec<Sent>, BatchPanic> = join_all(calls).await.into_iter().collect();
 
         match results {
@@ -166,7 +139,6 @@ impl FanOut {
         destination_index: usize,
         events: &[Envelope],
         earlier_acks: &[Acks],
-        method: Method,
     ) -> Result<Sent, BatchPanic> {
         let event_indexes: Vec<usize> =
             (0..events.len()).filter(|&index| !earlier_acks[index].contains(destination_index)).collect();
@@ -176,7 +148,7 @@ impl FanOut {
 
         let batch = select(events, &event_indexes);
         let limit = just_before(self.timeout);
-        let answer = self.destinations[destination_index].publish(&batch, method, limit).await?;
+        let answer = self.destinations[destination_index].publish(&batch, limit).await?;
 
         // Remember these at once, because the relay may cancel the call while another destination is still busy.
         self.progress.remember(destination_index, acknowledged(&batch, &answer.outcomes));
@@ -208,29 +180,44 @@ impl Publisher for FanOut {
         fan_out_address(self.destinations.iter().map(|destination| destination.publisher.address()))
     }
 
-    fn destination_stats(&self) -> Vec<Arc<DestinationStats>> {
-        self.destinations.iter().map(|destination| Arc::clone(&destination.stats)).collect()
-    }
-
     /// Lists the event's topic at every destination, so two events share a topic only if they do so everywhere.
     fn topic<'a>(&'a self, event: &'a Envelope) -> Cow<'a, str> {
-        Cow::Owned(self.destination_topics(event).join(", "))
-    }
-
-    fn destination_topics(&self, event: &Envelope) -> Vec<String> {
-        self.destinations.iter().map(|destination| destination.labelled_topic(event)).collect()
+        Cow::Owned(self.topics(event).join(", "))
     }
 
     async fn publish(&self, events: &[Envelope]) -> PublishReport {
-        self.publish_to_all(events, Method::Publish).await
+        let earlier_acks = self.progress.recall(events);
+        let mut sent = self.send_to_all(events, &earlier_acks).await;
+        let splits: Vec<_> = sent.iter_mut().flat_map(|sent| sent.answer.splits.drain(..)).collect();
+        let responses = responses::by_event(&self.destinations, sent, earlier_acks);
+
+        // For events A and B of one aggregate, an ordered call must not confirm B if A has failed. The destinations
+        // cannot ensure that: if `progress` was full and has forgotten only the acknowledgement of A, then A is sent
+        // again alone, and may fail although B is complete.
+        let is_ordered = BatchOrder::of(events) == BatchOrder::PerAggregate || self.capabilities.keeps_order_in_batch;
+        let mut failed_aggregates = HashSet::new();
+
+        let mut outcomes: Vec<Outcome> = Vec::with_capacity(events.len());
+        for (event, Responses { acks, failures }) in events.iter().zip(responses) {
+            let aggregate = (&event.aggregate_type, &event.aggregate_id);
+            let outcome = match failure::combined_error(self, event, failures) {
+                Some(error) => {
+                    failed_aggregates.insert(aggregate);
+                    Err(error)
+                }
+                None if is_ordered && failed_aggregates.contains(&aggregate) => Err(PublishError::deferred()),
+                None => Ok(acks.receipt()),
+            };
+            outcomes.push(outcome);
+        }
+
+        // The relay does not retry a published event, so its acknowledgements are no longer needed.
+        self.progress.forget(acknowledged(events, &outcomes).map(|(event, _)| event));
+        PublishReport::from_iter(outcomes).with_splits(splits)
     }
 
-    fn can_batch_in_order(&self, event: &Envelope) -> bool {
-        self.destinations.iter().all(|destination| destination.can_batch_in_order(event))
-    }
-
-    async fn publish_in_order(&self, events: &[Envelope]) -> PublishReport {
-        self.publish_to_all(events, Method::PublishInOrder).await
+    fn accepts_ordered_batches(&self, event: &Envelope) -> bool {
+        self.destinations.iter().all(|destination| destination.accepts_ordered_batches(event))
     }
 
     async fn check(&self) -> Result<(), PublishError> {
@@ -244,14 +231,8 @@ impl Publisher for FanOut {
         }
     }
 
-    /// Returns the first destination's warning that it will soon be too full to accept events.
-    async fn shortage(&self) -> Option<String> {
-        let shortages = join_all(self.destinations.iter().map(|destination| destination.publisher.shortage())).await;
-        shortages.into_iter().flatten().next()
-    }
-
-    async fn risks(&self) -> Vec<String> {
-        join_all(self.destinations.iter().map(|destination| destination.publisher.risks())).await.concat()
+    async fn warnings(&self, concern: Concern) -> Vec<String> {
+        join_all(self.destinations.iter().map(|destination| destination.publisher.warnings(concern))).await.concat()
     }
 
     async fn provision(&self, mode: Provision) -> Result<Vec<BrokerObject>, ProvisionError> {
@@ -270,6 +251,27 @@ impl Publisher for FanOut {
     async fn close(&self) {
         join_all(self.destinations.iter().map(|destination| destination.publisher.close())).await;
     }
+}
+
+/// Returns the statistics of each destination, if the publisher is or wraps a fan-out.
+pub(crate) fn destination_stats(publisher: &dyn Publisher) -> Vec<Arc<DestinationStats>> {
+    match (publisher as &dyn Any).downcast_ref::<FanOut>() {
+        Some(fan_out) => fan_out.destinations.iter().map(|destination| Arc::clone(&destination.stats)).collect(),
+        None => publisher.inner().map(destination_stats).unwrap_or_default(),
+    }
+}
+
+/// Returns the event's topic at each destination, if the publisher is or wraps a fan-out.
+pub(crate) fn destination_topics(publisher: &dyn Publisher, event: &Envelope) -> Vec<String> {
+    let any: &dyn Any = publisher;
+    if let Some(fan_out) = any.downcast_ref::<FanOut>() {
+        return fan_out.topics(event);
+    }
+    let Some(inner) = publisher.inner() else { return Vec::new() };
+
+    // A topic may depend on a header that a transform sets.
+    let changed = any.downcast_ref::<Transform>().and_then(|transform| transform.apply(event).ok());
+    destination_topics(inner, changed.as_ref().unwrap_or(event))
 }
 
 /// Validates a destination's name, given the names before it.

@@ -7,7 +7,7 @@ use foldhash::HashMap;
 use outbox_core::{Envelope, EventId, Receipt};
 use parking_lot::Mutex;
 
-use crate::engine::NAME_HEADER;
+use crate::config::NAME_HEADER;
 
 /// The number of events in each of the two generations. An entry takes about 100 bytes.
 pub(super) const GENERATION_SIZE: usize = 50_000;

@@ -1,6 +1,5 @@
 //! In-process event handlers, for applications without a broker.
 
-use std::borrow::Cow;
 use std::error::Error;
 use std::fmt;
 use std::panic::AssertUnwindSafe;
@@ -11,12 +10,10 @@ use std::time::Duration;
 use async_trait::async_trait;
 use futures_util::FutureExt as _;
 use futures_util::future::join_all;
-use outbox_core::unstable::{causes, join_causes};
+use outbox_core::unstable::{causes, join_causes, panic_text};
 use outbox_core::{Capabilities, Envelope, ErrorKind, Outcome, PublishError, PublishReport, Publisher, Receipt};
 use tokio::sync::{Semaphore, SemaphorePermit};
 use tokio::time::Instant;
-
-use crate::engine::panic_text;
 
 /// Default number of concurrent handler calls. Most handlers need a database connection, and a typical pool has 10.
 const DEFAULT_CONCURRENCY: usize = 8;
@@ -146,10 +143,6 @@ impl Publisher for HandlerPublisher {
         Capabilities::CAUTIOUS.with_publish_duration(longest, "timeout", "the handler's timeout + 10s permit wait")
     }
 
-    fn topic<'a>(&'a self, event: &'a Envelope) -> Cow<'a, str> {
-        Cow::Borrowed(&event.event_type)
-    }
-
     async fn publish(&self, events: &[Envelope]) -> PublishReport {
         let permit_deadline = Instant::now() + PERMIT_TIMEOUT;
         let outcomes = join_all(events.iter().map(|event| self.handle(event, permit_deadline))).await;
@@ -168,8 +161,8 @@ impl Publisher for HandlerPublisher {
     }
 }
 
-/// A handler failure. A [`PublishError`], however it is wrapped, is treated according to its kind; any other error uses
-/// one attempt.
+/// A handler failure. A [`PublishError`] is treated according to its kind, also if it is the `source` of another error
+/// or inside a transparent one, such as `anyhow`'s. Any other error uses one attempt.
 pub type HandlerError = Box<dyn Error + Send + Sync>;
 
 type HandlerFuture = Pin<Box<dyn Future<Output = Result<(), HandlerError>> + Send>>;

@@ -138,12 +138,11 @@ fn wrapped_publish_error_keeps_its_kind_and_topic() {
         Other(anyhow::Error),
     }
     let down = || PublishError::new(ErrorKind::Throttled, "the tax service is busy").with_topic("tax");
-    let wrapped: [HandlerError; 6] = [
+    let wrapped: [HandlerError; 5] = [
         anyhow::Error::new(down()).into(),
         anyhow::Error::new(down()).context("billing failed").into(),
         Wrapper::Transparent(down()).into(),
         Wrapper::Source(down()).into(),
-        Wrapper::Quoted(down()).into(),
         anyhow::Error::new(Wrapper::Other(down().into())).into(),
     ];
     for error in wrapped {
@@ -152,6 +151,9 @@ fn wrapped_publish_error_keeps_its_kind_and_topic() {
         assert_eq!(classified.report(), "the handler failed");
         assert!(classified.log_report().contains("the tax service is busy"), "{classified:?}");
     }
+
+    // These have only the error's text.
+    assert_eq!(super::classify("handler", Wrapper::Quoted(down()).into()).kind(), ErrorKind::Failed);
     let lookalike = anyhow::anyhow!("{}", down());
     assert_eq!(super::classify("handler", lookalike.into()).kind(), ErrorKind::Failed);
 }

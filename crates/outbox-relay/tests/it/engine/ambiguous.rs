@@ -3,7 +3,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use outbox_core::{Capabilities, Envelope, ErrorKind, NewEvent, Payload, PublishError};
+use outbox_core::{CallMode, Capabilities, Envelope, ErrorKind, NewEvent, Payload, PublishError, RequestLimits};
 use outbox_relay::DestinationState;
 use outbox_testkit::memory::{Hold, MemoryPublisher, MemoryStore, Scripted};
 use tokio::time::Instant;
@@ -17,7 +17,8 @@ const REQUESTS: usize = 32;
 
 /// A webhook-like publisher whose topic is the aggregate type.
 fn endpoint(script: impl Fn(&Envelope) -> Scripted + Send + Sync + 'static) -> Arc<MemoryPublisher> {
-    let capabilities = Capabilities::CAUTIOUS.with_max_requests(REQUESTS).with_max_requests_per_topic(24);
+    let capabilities =
+        Capabilities::CAUTIOUS.with_calls(CallMode::Requests(RequestLimits::new(REQUESTS).with_per_topic(24)));
     let publisher = MemoryPublisher::new().with_capabilities(capabilities).with_latency(LATENCY);
     Arc::new(publisher.with_script(move |event, _| script(event)))
 }

@@ -4,7 +4,7 @@ use std::sync::Arc;
 use std::sync::atomic::AtomicBool;
 use std::sync::atomic::Ordering::Relaxed;
 
-use outbox_core::{Capabilities, ErrorKind, Payload, PublishError};
+use outbox_core::{CallMode, Capabilities, ErrorKind, Payload, PublishError, RequestLimits};
 use outbox_fixtures::tier::workload;
 use outbox_relay::Ordering;
 use outbox_testkit::memory::{Call, MemoryPublisher, MemoryStore, Scripted};
@@ -202,7 +202,9 @@ async fn stuck_aggregate_does_not_make_the_others_spill() {
 
 #[tokio::test(start_paused = true)]
 async fn events_are_split_into_concurrent_batches_only_if_the_publisher_supports_pipelining() {
-    for (capabilities, calls) in [(Capabilities::CAUTIOUS, 1), (Capabilities::CAUTIOUS.pipelining_batches(), 2)] {
+    for (capabilities, calls) in
+        [(Capabilities::CAUTIOUS, 1), (Capabilities::CAUTIOUS.with_calls(CallMode::PipelinedBatches), 2)]
+    {
         let (store, publisher) = (MemoryStore::new(), Arc::new(MemoryPublisher::new().with_capabilities(capabilities)));
         insert(&store, 0..50);
         let running = run(config(), &store, &publisher);
@@ -233,7 +235,8 @@ async fn ordered_batch_takes_an_equal_share_of_events_from_each_aggregate() {
 #[tokio::test(start_paused = true)]
 async fn slow_backlog_of_100_aggregates_does_not_delay_another() {
     let store = MemoryStore::new();
-    let webhook = MemoryPublisher::new().with_capabilities(Capabilities::CAUTIOUS.with_max_requests(16));
+    let webhook = MemoryPublisher::new()
+        .with_capabilities(Capabilities::CAUTIOUS.with_calls(CallMode::Requests(RequestLimits::new(16))));
     let publisher = Arc::new(webhook.with_latency(50 * MILLI));
     insert(&store, (0..workload(4_000, 40_000, 40_000)).map(|n| n % 100));
     insert(&store, ["other"]);

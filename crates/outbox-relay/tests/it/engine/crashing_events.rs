@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
-use outbox_core::{Capabilities, ErrorKind, NewEvent, Payload, PublishError, StoreErrorKind};
+use outbox_core::{CallMode, Capabilities, ErrorKind, NewEvent, Payload, PublishError, RequestLimits, StoreErrorKind};
 use outbox_relay::{OnDead, Ordering, RouteConfig};
 use outbox_testkit::memory::{Call, Fault, Hold, MemoryPublisher, MemoryStore, Scripted, StoreView};
 use tokio::sync::watch;
@@ -356,11 +356,13 @@ async fn crashing_event_is_dead_lettered_when_relays_share_a_route() {
     }
 }
 
-const HANDLERS: Capabilities = Capabilities::CAUTIOUS.with_max_requests(8).with_handlers_as_topics();
+const HANDLERS: Capabilities = Capabilities::CAUTIOUS.with_calls(CallMode::Handlers(RequestLimits::new(8)));
 
 #[tokio::test(start_paused = true)]
 async fn search_covers_only_the_requests_that_can_have_been_running() {
-    for (capabilities, tests) in [(Capabilities::CAUTIOUS.with_max_requests(8), 8), (HANDLERS, 16)] {
+    for (capabilities, tests) in
+        [(Capabilities::CAUTIOUS.with_calls(CallMode::Requests(RequestLimits::new(8))), 8), (HANDLERS, 16)]
+    {
         let store = MemoryStore::new();
         for number in 0..550 {
             let event_type = if number < 500 { "slow" } else { "quick" };

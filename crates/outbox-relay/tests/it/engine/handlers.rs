@@ -5,7 +5,10 @@ use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use async_trait::async_trait;
-use outbox_core::{Capabilities, Envelope, ErrorKind, NewEvent, Payload, PublishError, PublishReport, Publisher};
+use outbox_core::{
+    CallMode, Capabilities, Envelope, ErrorKind, NewEvent, Payload, PublishError, PublishReport, Publisher,
+    RequestLimits,
+};
 use outbox_relay::DestinationState;
 use outbox_testkit::memory::{Call, MemoryPublisher, MemoryStore, Scripted};
 use tokio::time::Instant;
@@ -46,7 +49,7 @@ impl Handlers {
 #[async_trait]
 impl Publisher for Handlers {
     fn capabilities(&self) -> Capabilities {
-        Capabilities::CAUTIOUS.with_max_requests(8).with_max_requests_per_topic(6).with_handlers_as_topics()
+        Capabilities::CAUTIOUS.with_calls(CallMode::Handlers(RequestLimits::new(8).with_per_topic(6)))
     }
 
     fn topic<'a>(&'a self, event: &'a Envelope) -> Cow<'a, str> {

@@ -3,7 +3,7 @@
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
-use outbox_core::{Capabilities, Envelope, ErrorKind, PublishError, Publisher};
+use outbox_core::{CallMode, Capabilities, Envelope, ErrorKind, PublishError, Publisher, RequestLimits};
 use outbox_fixtures::tier::workload;
 use outbox_relay::{DestinationState, FanOut, OnDead, Ordering, RouteConfig, RouteStatus};
 use outbox_testkit::memory::{Hold, MemoryPublisher, MemoryStore, Scripted};
@@ -29,7 +29,7 @@ fn unprobed() -> RouteConfig {
 
 /// A webhook-like publisher.
 fn endpoint() -> MemoryPublisher {
-    let capabilities = Capabilities::CAUTIOUS.with_max_requests(32).with_max_requests_per_topic(24);
+    let capabilities = Capabilities::CAUTIOUS.with_calls(CallMode::Requests(RequestLimits::new(32).with_per_topic(24)));
     MemoryPublisher::new().with_capabilities(capabilities).with_latency(10 * MILLI)
 }
 

@@ -7,7 +7,7 @@ use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use async_trait::async_trait;
-use outbox_core::{Capabilities, Envelope, ErrorKind, PublishError, PublishReport, Publisher};
+use outbox_core::{CallMode, Capabilities, Envelope, ErrorKind, PublishError, PublishReport, Publisher, RequestLimits};
 use outbox_relay::DestinationState;
 use outbox_testkit::memory::{Call, MemoryPublisher, MemoryStore};
 use tokio::sync::Semaphore;
@@ -50,8 +50,9 @@ impl Endpoint {
 #[async_trait]
 impl Publisher for Endpoint {
     fn capabilities(&self) -> Capabilities {
-        let capabilities = Capabilities::CAUTIOUS.with_max_requests(32);
-        if self.is_template { capabilities.with_max_requests_per_topic(24) } else { capabilities }
+        let mut limits = RequestLimits::new(32);
+        limits.per_topic = self.is_template.then_some(24);
+        Capabilities::CAUTIOUS.with_calls(CallMode::Requests(limits))
     }
 
     fn topic<'a>(&'a self, _: &'a Envelope) -> Cow<'a, str> {

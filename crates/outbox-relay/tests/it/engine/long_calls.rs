@@ -2,7 +2,7 @@
 
 use std::sync::Arc;
 
-use outbox_core::{Capabilities, ErrorKind};
+use outbox_core::{CallMode, Capabilities, ErrorKind};
 use outbox_testkit::memory::{MemoryPublisher, MemoryStore, Scripted};
 use tokio::time::Instant;
 
@@ -10,7 +10,7 @@ use crate::engine::crashing_events::{crash_twice, short_lease};
 use crate::engine::fixture::{SECOND, assert_once_in_order, config, insert, run, settled};
 
 fn periodic() -> MemoryPublisher {
-    let capabilities = Capabilities::CAUTIOUS.acknowledging_periodically();
+    let capabilities = Capabilities::CAUTIOUS.with_calls(CallMode::LongBatches);
     MemoryPublisher::new().with_capabilities(capabilities).with_ordered_batches(usize::MAX)
 }
 

@@ -8,8 +8,8 @@ use std::sync::atomic::Ordering::Relaxed;
 
 use async_trait::async_trait;
 use outbox_core::{
-    Capabilities, Envelope, ErrorKind, Ownership, PublishError, PublishReport, Publisher, Selection, Store,
-    StoreErrorKind,
+    CallMode, Capabilities, Envelope, ErrorKind, Ownership, PublishError, PublishReport, Publisher, RequestLimits,
+    Selection, Store, StoreErrorKind,
 };
 use outbox_fixtures::tier::workload;
 use outbox_testkit::memory::{Call, Fault, Hold, MemoryPublisher, MemoryStore, Scripted, StoreView};
@@ -272,7 +272,7 @@ struct Endpoint {
 #[async_trait]
 impl Publisher for Endpoint {
     fn capabilities(&self) -> Capabilities {
-        Capabilities::CAUTIOUS.with_max_requests(8)
+        Capabilities::CAUTIOUS.with_calls(CallMode::Requests(RequestLimits::new(8)))
     }
 
     fn topic<'a>(&'a self, _: &'a Envelope) -> Cow<'a, str> {

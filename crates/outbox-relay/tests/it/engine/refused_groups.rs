@@ -4,7 +4,9 @@ use std::borrow::Cow;
 use std::sync::{Arc, Mutex};
 
 use async_trait::async_trait;
-use outbox_core::{Capabilities, Envelope, ErrorKind, PublishError, PublishReport, Publisher, Receipt};
+use outbox_core::{
+    CallMode, Capabilities, Envelope, ErrorKind, PublishError, PublishReport, Publisher, Receipt, RequestLimits,
+};
 use outbox_testkit::memory::MemoryStore;
 use tokio::time::Instant;
 
@@ -21,11 +23,19 @@ struct Receiver {
     refused_calls: Mutex<Vec<usize>>,
 }
 
+fn batched_requests() -> RequestLimits {
+    let mut limits = RequestLimits::new(8);
+    limits.events_per_request = Some(100);
+    limits
+}
+
 #[async_trait]
 impl Publisher for Receiver {
     fn capabilities(&self) -> Capabilities {
-        let limits = Capabilities::CAUTIOUS.with_max_requests(8).with_max_events_per_request(100);
-        if self.is_handler { limits.with_max_requests_per_topic(8).with_handlers_as_topics() } else { limits }
+        let limits = batched_requests();
+        let calls =
+            if self.is_handler { CallMode::Handlers(limits.with_per_topic(8)) } else { CallMode::Requests(limits) };
+        Capabilities::CAUTIOUS.with_calls(calls)
     }
 
     fn topic<'a>(&'a self, _: &'a Envelope) -> Cow<'a, str> {
@@ -48,12 +58,8 @@ impl Publisher for Receiver {
         events.iter().map(outcome).collect()
     }
 
-    fn can_batch_in_order(&self, _: &Envelope) -> bool {
+    fn accepts_ordered_batches(&self, _: &Envelope) -> bool {
         true
-    }
-
-    async fn publish_in_order(&self, events: &[Envelope]) -> PublishReport {
-        self.publish(events).await
     }
 
     async fn check(&self) -> Result<(), PublishError> {
@@ -94,7 +100,7 @@ struct RateLimited {
 #[async_trait]
 impl Publisher for RateLimited {
     fn capabilities(&self) -> Capabilities {
-        Capabilities::CAUTIOUS.with_max_requests(8).with_max_events_per_request(100)
+        Capabilities::CAUTIOUS.with_calls(CallMode::Requests(batched_requests()))
     }
 
     fn topic<'a>(&'a self, _: &'a Envelope) -> Cow<'a, str> {
@@ -112,12 +118,8 @@ impl Publisher for RateLimited {
         events.iter().map(|_| Ok(Receipt::confirmed())).collect()
     }
 
-    fn can_batch_in_order(&self, _: &Envelope) -> bool {
+    fn accepts_ordered_batches(&self, _: &Envelope) -> bool {
         true
-    }
-
-    async fn publish_in_order(&self, events: &[Envelope]) -> PublishReport {
-        self.publish(events).await
     }
 
     async fn check(&self) -> Result<(), PublishError> {

@@ -6,7 +6,8 @@ use std::time::Duration;
 
 use async_trait::async_trait;
 use outbox_core::{
-    Capabilities, Envelope, ErrorKind, NewEvent, Payload, PublishError, PublishReport, Publisher, Receipt,
+    CallMode, Capabilities, Envelope, ErrorKind, NewEvent, Payload, PublishError, PublishReport, Publisher, Receipt,
+    RequestLimits,
 };
 use outbox_relay::{GroupRules, RouteConfig};
 use outbox_testkit::memory::MemoryStore;
@@ -74,8 +75,7 @@ impl BatchHandlers {
 #[async_trait]
 impl Publisher for BatchHandlers {
     fn capabilities(&self) -> Capabilities {
-        let limits = Capabilities::CAUTIOUS.with_max_requests(8).with_max_requests_per_topic(self.calls_per_type);
-        limits.with_handlers_as_topics()
+        Capabilities::CAUTIOUS.with_calls(CallMode::Handlers(RequestLimits::new(8).with_per_topic(self.calls_per_type)))
     }
 
     fn topic<'a>(&'a self, event: &'a Envelope) -> Cow<'a, str> {
@@ -96,12 +96,8 @@ impl Publisher for BatchHandlers {
         events.iter().map(|_| Ok(Receipt::confirmed())).collect()
     }
 
-    fn can_batch_in_order(&self, _: &Envelope) -> bool {
+    fn accepts_ordered_batches(&self, _: &Envelope) -> bool {
         true
-    }
-
-    async fn publish_in_order(&self, events: &[Envelope]) -> PublishReport {
-        self.publish(events).await
     }
 
     async fn check(&self) -> Result<(), PublishError> {

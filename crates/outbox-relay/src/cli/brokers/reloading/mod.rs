@@ -10,15 +10,14 @@
 //!
 //! A candidate that fails is *suspended*: it gets no events until it passes another health check.
 
-use std::borrow::Cow;
 use std::sync::Arc;
 use std::time::Duration;
 
 use async_trait::async_trait;
 use outbox_core::unstable::without_webhook_path;
 use outbox_core::{
-    BrokerObject, Capabilities, Envelope, ErrorKind, Outcome, Provision, ProvisionError, PublishError, PublishReport,
-    Publisher, Redactor,
+    BrokerObject, Capabilities, Concern, Envelope, ErrorKind, Outcome, Provision, ProvisionError, PublishError,
+    PublishReport, Publisher, Redactor,
 };
 use parking_lot::Mutex;
 use tokio::runtime::Handle;
@@ -27,7 +26,6 @@ use tokio_util::task::AbortOnDropHandle;
 use crate::admin::failure::CommandError;
 use crate::cli::settings::table::BuildResult;
 use crate::cli::settings::{DestinationSettings, Table, table_secrets};
-use crate::publishers::method::Method;
 
 /// How often the credential files are read, and new credentials that the broker refused are checked again. By default
 /// the relay probes an unavailable broker as often (`probe_max`), so a route whose credentials were revoked recovers as
@@ -85,15 +83,6 @@ impl Reloading {
         Self { initial, rotation, watcher }
     }
 
-    async fn call(&self, events: &[Envelope], method: Method) -> PublishReport {
-        let mut call = Call { events, method, splits: Vec::new() };
-        let outcomes = match self.rotation.ready_candidate() {
-            Some(candidate) => self.try_candidate(&candidate, &mut call).await,
-            None => self.send(&self.rotation.current(), &mut call).await,
-        };
-        PublishReport::from_iter(outcomes).with_splits(call.splits)
-    }
-
     /// Publishes with the client that has the new credentials. Falls back to the current client only if no event of the
     /// batch was delivered, so the fallback can neither duplicate nor reorder events.
     async fn try_candidate(&self, candidate: &Arc<Client>, call: &mut Call<'_>) -> Vec<Outcome> {
@@ -128,7 +117,7 @@ impl Reloading {
     /// Publishes with one client, and removes its secrets from the errors.
     async fn send(&self, client: &Client, call: &mut Call<'_>) -> Vec<Outcome> {
         let events = call.events;
-        let mut report = call.method.call(&*client.publisher, events).await;
+        let mut report = client.publisher.publish(events).await;
         call.splits.extend(report.take_splits().iter().map(|error| client.redact(error)));
         let outcomes = report.into_outcomes(events.len());
 
@@ -156,24 +145,17 @@ impl Publisher for Reloading {
         self.initial.capabilities()
     }
 
-    fn destination_topics(&self, event: &Envelope) -> Vec<String> {
-        self.initial.destination_topics(event)
-    }
-
-    fn topic<'a>(&'a self, event: &'a Envelope) -> Cow<'a, str> {
-        self.initial.topic(event)
-    }
-
     async fn publish(&self, events: &[Envelope]) -> PublishReport {
-        self.call(events, Method::Publish).await
+        let mut call = Call { events, splits: Vec::new() };
+        let outcomes = match self.rotation.ready_candidate() {
+            Some(candidate) => self.try_candidate(&candidate, &mut call).await,
+            None => self.send(&self.rotation.current(), &mut call).await,
+        };
+        PublishReport::from_iter(outcomes).with_splits(call.splits)
     }
 
-    fn can_batch_in_order(&self, event: &Envelope) -> bool {
-        self.rotation.current().publisher.can_batch_in_order(event)
-    }
-
-    async fn publish_in_order(&self, events: &[Envelope]) -> PublishReport {
-        self.call(events, Method::PublishInOrder).await
+    fn accepts_ordered_batches(&self, event: &Envelope) -> bool {
+        self.rotation.current().publisher.accepts_ordered_batches(event)
     }
 
     async fn check(&self) -> Result<(), PublishError> {
@@ -188,12 +170,8 @@ impl Publisher for Reloading {
         checked
     }
 
-    async fn shortage(&self) -> Option<String> {
-        self.rotation.current().publisher.shortage().await
-    }
-
-    async fn risks(&self) -> Vec<String> {
-        self.rotation.current().publisher.risks().await
+    async fn warnings(&self, concern: Concern) -> Vec<String> {
+        self.rotation.current().publisher.warnings(concern).await
     }
 
     async fn provision(&self, mode: Provision) -> Result<Vec<BrokerObject>, ProvisionError> {
@@ -216,7 +194,6 @@ impl Publisher for Reloading {
 /// A publish call, which may go to both clients.
 struct Call<'a> {
     events: &'a [Envelope],
-    method: Method,
     splits: Vec<PublishError>,
 }
 

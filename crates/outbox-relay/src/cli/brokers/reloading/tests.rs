@@ -1,5 +1,6 @@
 //! Credential rotation against an in-memory broker, with paused time.
 
+use std::borrow::Cow;
 use std::sync::atomic::{AtomicBool, Ordering};
 
 use outbox_core::{NewEvent, Payload, Receipt};

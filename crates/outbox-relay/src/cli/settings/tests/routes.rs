@@ -221,7 +221,7 @@ fn route_that_waits_for_syncs_has_a_larger_window_unless_one_is_set() {
 
     let in_force = |flags: &[&str]| {
         let mut config = load(flags).outboxes[0].routes[0].config.clone();
-        config.adapt_to(outbox_core::Capabilities::CAUTIOUS.acknowledging_periodically());
+        config.adapt_to(outbox_core::Capabilities::CAUTIOUS.with_calls(outbox_core::CallMode::LongBatches));
         config.window
     };
     assert_eq!([in_force(&[]), in_force(&["relay.window=2000"])], [120_000, 2_000]);

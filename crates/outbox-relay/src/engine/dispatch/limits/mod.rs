@@ -4,7 +4,7 @@
 //! three limits apply:
 //!
 //! - The destination's [`Capacity`], which falls when the destination refuses requests.
-//! - The publisher's `max_requests`, which all outboxes of the process share.
+//! - The publisher's limit on requests, which all outboxes of the process share.
 //! - Each topic's [`Slots`], if the publisher limits the requests per topic.
 
 mod capacity;
@@ -57,12 +57,13 @@ pub(crate) struct Calls {
 
 impl Calls {
     pub(crate) fn new(cx: &Context<'_>, capabilities: Capabilities) -> Self {
+        let max_requests = capabilities.calls.requests().map(|limits| limits.total);
         Self {
             in_flight: 0,
             events_in_flight: 0,
             busy_since: cx.now,
-            max_requests: capabilities.max_requests,
-            capacity: Capacity::new(capabilities.max_requests.unwrap_or(MAX_BROKER_CALLS)),
+            max_requests,
+            capacity: Capacity::new(max_requests.unwrap_or(MAX_BROKER_CALLS)),
             not_before: None,
             slots: Slots::new(capabilities, cx.config),
             offers: SlotOffers::default(),

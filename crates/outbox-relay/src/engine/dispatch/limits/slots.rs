@@ -60,14 +60,14 @@ pub(crate) struct Slots {
 impl Slots {
     /// Returns `None` unless the publisher limits the requests per topic.
     pub(crate) fn new(capabilities: Capabilities, config: &RouteConfig) -> Option<Self> {
-        let max_requests = capabilities.max_requests?;
-        let default_max = capabilities.max_requests_per_topic?.max(1);
+        let limits = capabilities.calls.requests()?;
+        let default_max = limits.per_topic?.max(1);
 
         Some(Self {
             default_max,
             configured_max: config.topic_concurrency.clone(),
-            max_requests,
-            are_for_handlers: capabilities.topics_are_handlers,
+            max_requests: limits.total,
+            are_for_handlers: capabilities.calls.has_handlers(),
             active: HashMap::default(),
             idle: HashMap::default(),
         })
@@ -293,9 +293,12 @@ impl Topic {
 
 #[cfg(test)]
 mod tests {
+    use outbox_core::{CallMode, RequestLimits};
+
     use super::*;
 
-    const LIMITS: Capabilities = Capabilities::CAUTIOUS.with_max_requests(8).with_max_requests_per_topic(6);
+    const REQUESTS: RequestLimits = RequestLimits::new(8).with_per_topic(6);
+    const LIMITS: Capabilities = Capabilities::CAUTIOUS.with_calls(CallMode::Requests(REQUESTS));
 
     /// Takes every free slot of the topic and returns how many there were.
     fn fill(slots: &mut Slots, topic: &str, now: Instant) -> usize {
@@ -328,7 +331,7 @@ mod tests {
 
     #[test]
     fn slow_handlers_divide_one_limit_and_leave_the_last_slot() {
-        let mut slots = Slots::new(LIMITS.with_handlers_as_topics(), &RouteConfig::new("r")).unwrap();
+        let mut slots = Slots::new(LIMITS.with_calls(CallMode::Handlers(REQUESTS)), &RouteConfig::new("r")).unwrap();
         let now = Instant::now();
         assert_eq!(["a", "b"].map(|topic| fill(&mut slots, topic, now)), [6, 1]);
         for expected in [[0, 1], [0, 1], [0, 0], [1, 0]] {

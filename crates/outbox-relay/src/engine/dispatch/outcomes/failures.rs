@@ -53,7 +53,7 @@ impl Suspect {
             ErrorKind::Failed => Self::Event(Verdict::Failed),
             ErrorKind::Throttled if !sender.calls.is_destination_a_broker() => Self::Topic,
             ErrorKind::Misconfigured | ErrorKind::Throttled | ErrorKind::Unconfirmed if names_topic => Self::Topic,
-            ErrorKind::Unavailable if names_topic && sender.capabilities.topics_are_handlers => Self::Topic,
+            ErrorKind::Unavailable if names_topic && sender.capabilities.calls.has_handlers() => Self::Topic,
             _ => Self::Destination,
         }
     }
@@ -108,7 +108,7 @@ impl BatchFailures {
         }
 
         // Every error of a handler shows whether that handler is down or running, unless its cause may lie outside.
-        if sender.capabilities.topics_are_handlers && error.topic().is_some() && !error.is_ambiguous() {
+        if sender.capabilities.calls.has_handlers() && error.topic().is_some() && !error.is_ambiguous() {
             sender.destination.history.record_handler_failure(&topic, &error);
             self.proves_destination_available = true;
         }
@@ -344,7 +344,7 @@ pub(crate) fn resume_topic(cx: &mut Context<'_>, sender: &mut Sender<'_>, topic:
 /// Remembers a failure that may show that this relay is broken, so that another should take over.
 fn record_for_relay_health(sender: &mut Sender<'_>, event: &Event, error: &PublishError) {
     // A handler's failures are recorded separately.
-    let is_of_handler = sender.capabilities.topics_are_handlers && error.topic().is_some() && !error.is_ambiguous();
+    let is_of_handler = sender.capabilities.calls.has_handlers() && error.topic().is_some() && !error.is_ambiguous();
     if !is_of_handler {
         sender.destination.history.record_failure(event.id(), error);
     }

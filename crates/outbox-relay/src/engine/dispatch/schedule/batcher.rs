@@ -2,6 +2,8 @@
 //!
 //! A batch handler receives all events of a group in one call, so such a group should be full.
 
+use outbox_core::CallMode;
+
 use super::groups::Leader;
 use crate::engine::context::Context;
 use crate::engine::dispatch::hints;
@@ -46,7 +48,8 @@ impl Batcher {
 
         // If one call took every ready key, the relay and the broker would take turns to wait for each other. A split
         // sends only half of the keys, so that the relay can prepare one batch while the broker handles the other.
-        let is_split = (capabilities.pipelines_batches || self.was_full_of_few_keys) && calls.in_flight == 0;
+        let is_pipelined = capabilities.calls == CallMode::PipelinedBatches;
+        let is_split = (is_pipelined || self.was_full_of_few_keys) && calls.in_flight == 0;
         let long_call = cx.long_call();
 
         BatchLimits {
@@ -65,7 +68,7 @@ fn take_group(cx: &mut Context<'_>, sender: &Sender<'_>, limits: BatchLimits) ->
     let now = cx.now;
 
     let grouping = cx.config.grouping.as_ref()?;
-    let max_requests = sender.capabilities.max_requests?;
+    let max_requests = sender.capabilities.calls.requests()?.total;
     let first = cx.queue.skip_to_sendable(cx.now, |head| sender.wait_reason(head, now))?;
     let leader = Leader::of(first, sender.publisher, cx.config)?;
 
@@ -97,7 +100,7 @@ fn take_group(cx: &mut Context<'_>, sender: &Sender<'_>, limits: BatchLimits) ->
 
 /// Whether later events of the same key may be published in the same batch as `head`, the key's first event.
 fn keeps_order(sender: &Sender<'_>, head: &Event) -> bool {
-    sender.capabilities.keeps_order_in_batch || hints::can_batch_in_order(sender.publisher, &head.envelope)
+    sender.capabilities.keeps_order_in_batch || hints::accepts_ordered_batches(sender.publisher, &head.envelope)
 }
 
 /// Whether a batch handler's group of `size` events should wait, because the window has too little space now and is

@@ -32,11 +32,12 @@ impl<'a> Leader<'a> {
                 return None;
             }
 
+            let requests = publisher.capabilities().calls.requests();
             Some(Self {
                 topic: publisher.topic(&event.envelope).into(),
                 is_for_batch_handler: grouping.rules.starts_slice(&event.envelope),
                 grouping,
-                is_for_one_topic: publisher.capabilities().max_events_per_request.is_some(),
+                is_for_one_topic: requests.is_some_and(|limits| limits.events_per_request.is_some()),
                 envelope: event.envelope.clone(),
                 publisher,
                 config,
@@ -77,5 +78,5 @@ fn is_groupable(event: &Event, publisher: &dyn Publisher) -> bool {
         && event.evidence().is_none()
         && event.defect.is_none()
         && event.suspicion.allows_batching()
-        && publisher.can_batch_in_order(&event.envelope)
+        && publisher.accepts_ordered_batches(&event.envelope)
 }

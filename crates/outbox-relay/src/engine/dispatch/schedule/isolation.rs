@@ -204,7 +204,7 @@ fn record_survival(cx: &mut Context<'_>, sender: &Sender<'_>, survived: &Event) 
 
     // The destination may be a consumer, with a handler for each event type. Each handler then needs that many tests.
     let event_type = survived.envelope.event_type.as_str();
-    let handler = if sender.capabilities.topics_are_handlers { Some(event_type) } else { None };
+    let handler = if sender.capabilities.calls.has_handlers() { Some(event_type) } else { None };
 
     match cx.recovery.record_passed_test(tests_needed, handler) {
         Cleared::Nothing => {}
@@ -227,8 +227,8 @@ fn max_events_in_flight(cx: &Context<'_>, sender: &Sender<'_>, event: &Event) ->
         None => 1,
     };
 
-    match sender.capabilities.max_requests {
-        Some(requests) => requests.saturating_mul(events_per_request),
+    match sender.capabilities.calls.requests() {
+        Some(limits) => limits.total.saturating_mul(events_per_request),
         // A publisher that takes batches has no such limit, so no number of tests is enough.
         None => usize::MAX,
     }

@@ -53,7 +53,7 @@ impl Probes {
         }
 
         // A rate limit counts requests, so a probe with one event would waste a whole batch.
-        if sender.capabilities.max_events_per_request.is_some()
+        if sender.capabilities.calls.requests().is_some_and(|limits| limits.events_per_request.is_some())
             && kind == PauseKind::Refused
             && let (Some(first), [topic]) = (probes.batch.first(), &probes.topics[..])
             && let Some(leader) = Leader::of(first, sender.publisher, cx.config)

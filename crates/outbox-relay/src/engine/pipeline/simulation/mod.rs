@@ -22,8 +22,8 @@ use std::time::Duration;
 use fastrand::Rng;
 use futures_util::FutureExt as _;
 use outbox_core::{
-    Acquisition, Capabilities, Envelope, ErrorKind, NewEvent, Outcome, Payload, PublishError, PublishReport, Publisher,
-    RetryWait, Selection, Store, StoreErrorKind,
+    Acquisition, CallMode, Capabilities, Envelope, ErrorKind, NewEvent, Outcome, Payload, PublishError, PublishReport,
+    Publisher, RequestLimits, RetryWait, Selection, Store, StoreErrorKind,
 };
 use outbox_fixtures::tier::workload;
 use outbox_testkit::memory::{Call, Fault, Hold, MemoryPublisher, MemoryStore, MemoryTransaction, RetryRow, Scripted};
@@ -126,11 +126,6 @@ impl Publisher for Link {
         sent.unwrap_or_else(|error| PublishReport::all_failed(events.len(), &error))
     }
 
-    async fn publish_in_order(&self, events: &[Envelope]) -> PublishReport {
-        let sent = self.pass(self.destination.publish_in_order(events)).await;
-        sent.unwrap_or_else(|error| PublishReport::all_failed(events.len(), &error))
-    }
-
     async fn check(&self) -> Result<(), PublishError> {
         self.pass(self.destination.check()).await?
     }
@@ -201,11 +196,13 @@ impl World {
         };
         let mut capabilities = Capabilities::CAUTIOUS;
         capabilities.keeps_order_in_batch = rng.bool();
-        capabilities.pipelines_batches = seed.is_multiple_of(2);
         if !capabilities.keeps_order_in_batch && rng.bool() {
-            capabilities = capabilities.with_max_requests(rng.usize(1..5));
-            capabilities.max_requests_per_topic = rng.bool().then(|| rng.usize(1..3));
-            capabilities.topics_are_handlers = seed.is_multiple_of(3);
+            let mut limits = RequestLimits::new(rng.usize(1..5));
+            limits.per_topic = rng.bool().then(|| rng.usize(1..3));
+            capabilities.calls =
+                if seed.is_multiple_of(3) { CallMode::Handlers(limits) } else { CallMode::Requests(limits) };
+        } else if seed.is_multiple_of(2) {
+            capabilities.calls = CallMode::PipelinedBatches;
         }
         let broker = Arc::new(Mutex::new(Broker { seed, ..Broker::default() }));
         let script = Arc::clone(&broker);

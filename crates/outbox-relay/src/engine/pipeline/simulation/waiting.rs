@@ -36,7 +36,7 @@ impl Run {
     fn new(seed: u64) -> Self {
         let mut rng = Rng::with_seed(seed);
         let has_requests = rng.u8(..4) > 0;
-        let requests = Capabilities::CAUTIOUS.with_max_requests(rng.usize(1..33));
+        let requests = Capabilities::CAUTIOUS.with_calls(CallMode::Requests(RequestLimits::new(rng.usize(1..33))));
         let (fixable, broken) = (error(&mut rng, has_requests), error(&mut rng, has_requests));
 
         let is_fixed = Arc::new(AtomicBool::new(false));

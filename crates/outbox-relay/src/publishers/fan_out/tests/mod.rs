@@ -1,12 +1,13 @@
 use std::panic::AssertUnwindSafe;
 
 use futures_util::FutureExt as _;
-use outbox_core::{ErrorKind, EventId, NewEvent, Payload};
+use outbox_core::{CallMode, ErrorKind, EventId, NewEvent, Payload, RequestLimits};
 use outbox_testkit::memory::{Hold, MemoryPublisher, Scripted};
+use outbox_testkit::publisher_suite::ordered;
 
 use super::progress::GENERATION_SIZE;
 use super::*;
-use crate::engine::NAME_HEADER;
+use crate::config::NAME_HEADER;
 
 mod conformance;
 
@@ -43,7 +44,7 @@ async fn publish_in_order(fan_out: &FanOut, events: &[Envelope]) -> String {
         Err(error) if error.is_deferred() => '>',
         Err(_) => '!',
     };
-    fan_out.publish_in_order(events).await.into_outcomes(events.len()).into_iter().map(symbol).collect()
+    fan_out.publish(&ordered(events)).await.into_outcomes(events.len()).into_iter().map(symbol).collect()
 }
 
 #[test]
@@ -61,14 +62,34 @@ fn names_and_number_of_destinations_are_validated() {
 }
 
 #[test]
+fn fan_out_is_found_behind_a_transform() {
+    let by_tenant = MemoryPublisher::new().with_topic(|event| event.header("tenant").unwrap_or("none").to_owned());
+    let (fan_out, ..) = pair(MemoryPublisher::new(), by_tenant);
+    let transform = Transform::new(Arc::new(fan_out), |_, _, headers| {
+        headers.insert("tenant".into(), "blue".into());
+        Ok(())
+    });
+
+    assert_eq!(destination_stats(&transform)[1].name(), "new");
+    assert_eq!(destination_topics(&transform, &event(1, "a")), ["old: order", "new: blue"]);
+}
+
+#[test]
 fn capabilities_are_the_conservative_combination() {
     let cautious = Capabilities::CAUTIOUS;
-    let old = cautious.keeping_order_in_batch().deduplicating().with_max_event_bytes(9).with_max_requests(4);
-    let new = cautious.pipelining_batches().deduplicating_silently().with_max_event_bytes(5);
+    let old = cautious
+        .keeping_order_in_batch()
+        .deduplicating()
+        .with_max_event_bytes(9)
+        .with_calls(CallMode::Requests(RequestLimits::new(4)));
+    let new = cautious.with_calls(CallMode::PipelinedBatches).deduplicating().with_max_event_bytes(5);
     let (fan_out, ..) =
         pair(MemoryPublisher::new().with_capabilities(old), MemoryPublisher::new().with_capabilities(new));
-    assert_eq!(fan_out.capabilities(), cautious.deduplicating_silently().with_max_event_bytes(5).with_max_requests(4));
-    assert!(!fan_out.can_batch_in_order(&event(1, "a")));
+    assert_eq!(
+        fan_out.capabilities(),
+        cautious.deduplicating().with_max_event_bytes(5).with_calls(CallMode::Requests(RequestLimits::new(4)))
+    );
+    assert!(!fan_out.accepts_ordered_batches(&event(1, "a")));
     assert_eq!(fan_out.describe(), "fan-out to old (MemoryPublisher), new (MemoryPublisher)");
 }
 
@@ -113,7 +134,7 @@ async fn destination_that_hangs_is_named_before_the_relay_times_out() {
     let fan_out = fan_out.with_publish_timeout(SECOND);
     let error = tokio::time::timeout(SECOND, publish(&fan_out, &event(1, "a"))).await.unwrap().unwrap_err();
     assert_eq!(error.to_string(), "unconfirmed: destination `new`: no acknowledgement within publish_timeout");
-    let up: Vec<_> = fan_out.destination_stats().iter().map(|stats| stats.is_up()).collect();
+    let up: Vec<_> = destination_stats(&fan_out).iter().map(|stats| stats.is_up()).collect();
     assert_eq!(up, [Some(true), Some(false)]);
 }
 
@@ -194,7 +215,7 @@ async fn ordered_batch_acknowledges_the_prefix_that_all_destinations_stored() {
     let old = MemoryPublisher::new().with_capabilities(Capabilities::CAUTIOUS.keeping_order_in_batch());
     let (fan_out, old, new) = pair(old, MemoryPublisher::new().with_ordered_batches(2));
     let events: Vec<_> = (1..=4).map(|row| event(row, "a")).collect();
-    assert!(fan_out.can_batch_in_order(&events[0]));
+    assert!(fan_out.accepts_ordered_batches(&events[0]));
     assert_eq!(publish_in_order(&fan_out, &events).await, "++>>");
     assert_eq!(publish_in_order(&fan_out, &events[2..]).await, "++");
     assert_eq!((old.delivered_ids(), new.delivered_ids()), (vec![1, 2, 3, 4], vec![1, 2, 3, 4]));
