@@ -2,31 +2,34 @@
 
 use std::time::SystemTime;
 
-use sqlx::postgres::PgRow;
-use sqlx::{AssertSqlSafe, PgConnection, Row as _};
+use sqlx::{AssertSqlSafe, FromRow, PgConnection};
 
 use crate::SchemaName;
-use crate::admin::timestamp::{micros, system_time};
+use crate::admin::timestamp::{Micros, micros};
 use crate::db::error::QueryError;
 use crate::db::{session, statement};
 
 /// One committed change.
-#[derive(Debug, Clone, PartialEq, Eq)]
+#[derive(Debug, Clone, PartialEq, Eq, FromRow)]
 #[non_exhaustive]
 pub struct Entry {
     /// The entry's position in the log.
     pub id: i64,
     /// When the transaction that made the change began.
+    #[sqlx(try_from = "Micros")]
     pub done_at: SystemTime,
     /// The database user that made the change.
+    #[sqlx(rename = "who")]
     pub login: String,
     /// The operator's name, as supplied by the client. It is not verified.
+    #[sqlx(rename = "os_user")]
     pub actor: Option<String>,
     /// The command, such as `dead-letters redrive`.
     pub action: String,
     /// The filter that selected what to change, as JSON.
     pub filter: Option<String>,
     /// The number of events or routes changed.
+    #[sqlx(try_from = "i64")]
     pub affected: u64,
     /// The operator's reason.
     pub reason: Option<String>,
@@ -45,8 +48,7 @@ pub async fn list(
     let query = statement::query(AssertSqlSafe(schema.sql(include_str!("sql/audit_list.sql"))))
         .bind(before.unwrap_or(i64::MAX))
         .bind(i64::from(limit));
-    let rows = session::fetch_rows(conn, query).await?;
-    Ok(rows.iter().map(Entry::from_row).collect::<sqlx::Result<_>>()?)
+    Ok(session::fetch_all(conn, query).await?)
 }
 
 /// Lists the erasures from `since` on, oldest first, with one entry for all the transactions of each.
@@ -60,22 +62,5 @@ pub async fn erasures_since(
     since: SystemTime,
 ) -> Result<Vec<Entry>, QueryError> {
     let query = statement::query(AssertSqlSafe(schema.sql(include_str!("sql/audit_erasures.sql")))).bind(micros(since));
-    let rows = session::fetch_rows(conn, query).await?;
-    Ok(rows.iter().map(Entry::from_row).collect::<sqlx::Result<_>>()?)
-}
-
-impl Entry {
-    /// Decodes a row of `audit_list.sql` or `audit_erasures.sql`.
-    fn from_row(row: &PgRow) -> Result<Self, sqlx::Error> {
-        Ok(Self {
-            id: row.try_get("id")?,
-            done_at: system_time(row.try_get("done_at")?),
-            login: row.try_get("who")?,
-            actor: row.try_get("os_user")?,
-            action: row.try_get("action")?,
-            filter: row.try_get("filter")?,
-            affected: row.try_get::<i64, _>("affected")?.unsigned_abs(),
-            reason: row.try_get("reason")?,
-        })
-    }
+    Ok(session::fetch_all(conn, query).await?)
 }

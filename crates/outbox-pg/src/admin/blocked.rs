@@ -7,13 +7,12 @@
 use std::time::Duration;
 
 use outbox_core::EventId;
-use sqlx::postgres::PgRow;
-use sqlx::{AssertSqlSafe, PgConnection, Row as _};
+use sqlx::{AssertSqlSafe, FromRow, PgConnection};
 
 use crate::SchemaName;
 use crate::admin::change::{Change, ExtraParameter};
 use crate::admin::operator::{Changed, Operator, Selector};
-use crate::admin::timestamp::duration;
+use crate::admin::timestamp::{Micros, OptionalMicros};
 use crate::db::error::QueryError;
 use crate::db::{session, statement};
 
@@ -25,7 +24,7 @@ pub const MAX_CHANGED: u32 = 10_000;
 pub const MAX_SCANNED: u64 = 100_000;
 
 /// A blocked event. On an ordered route, it is the first of its aggregate.
-#[derive(Debug, Clone, PartialEq, Eq)]
+#[derive(Debug, Clone, PartialEq, Eq, FromRow)]
 #[non_exhaustive]
 pub struct Blocked {
     /// The row id, by which listings are sorted and paginated.
@@ -39,16 +38,20 @@ pub struct Blocked {
     /// The event type.
     pub event_type: String,
     /// The number of failed attempts.
+    #[sqlx(try_from = "i32")]
     pub attempts: u32,
     /// The number of relay crashes attributed to this event.
+    #[sqlx(try_from = "i32")]
     pub crashes: u32,
     /// The kind of the last error.
     pub kind: String,
     /// The last error.
     pub error: String,
     /// How long the event has been blocked, by the database clock.
+    #[sqlx(try_from = "Micros")]
     pub since: Duration,
     /// The time until the next attempt, or `None` if it waits for an operator.
+    #[sqlx(try_from = "OptionalMicros")]
     pub due_in: Option<Duration>,
 }
 
@@ -153,25 +156,5 @@ const fn change_of_blocked(action: &'static str, change_sql: &'static str) -> Ch
         change_sql,
         extra_parameter: ExtraParameter::None,
         limit: MAX_CHANGED,
-    }
-}
-
-impl Blocked {
-    /// Decodes a row of `blocked_list.sql`.
-    fn from_row(row: &PgRow) -> Result<Self, sqlx::Error> {
-        Ok(Self {
-            id: row.try_get("id")?,
-            event_id: EventId::from_uuid(row.try_get("event_id")?),
-            aggregate_type: row.try_get("aggregate_type")?,
-            aggregate_id: row.try_get("aggregate_id")?,
-            event_type: row.try_get("event_type")?,
-            // A CHECK constraint excludes negative counts.
-            attempts: u32::try_from(row.try_get::<i32, _>("attempts")?).unwrap_or(0),
-            crashes: u32::try_from(row.try_get::<i32, _>("crashes")?).unwrap_or(0),
-            kind: row.try_get("kind")?,
-            error: row.try_get("error")?,
-            since: duration(row.try_get("since")?),
-            due_in: row.try_get::<Option<i64>, _>("due_in")?.map(duration),
-        })
     }
 }

@@ -5,8 +5,7 @@
 use std::cmp::Reverse;
 use std::fmt;
 
-use sqlx::postgres::PgRow;
-use sqlx::{Connection as _, PgConnection, Row as _};
+use sqlx::{Connection as _, FromRow, PgConnection, Row as _};
 
 #[doc(hidden)]
 pub use super::table_locks::lasting_locks;
@@ -325,7 +324,7 @@ impl Facts {
 }
 
 /// Properties of the table `events` and its sequence, and of the outbox's other tables and functions.
-#[derive(Debug, Clone, PartialEq, Eq)]
+#[derive(Debug, Clone, PartialEq, Eq, FromRow)]
 #[non_exhaustive]
 pub struct TableFacts {
     /// The increment of the id sequence, or `None` if it does not exist.
@@ -357,28 +356,7 @@ pub struct TableFacts {
 impl TableFacts {
     /// Returns `None` if `events` does not exist.
     async fn read(conn: &mut PgConnection, schema: &SchemaName) -> Result<Option<Self>, sqlx::Error> {
-        statement::query(include_str!("sql/check_table.sql"))
-            .bind(schema.as_str())
-            .try_map(|row| Self::from_row(&row))
-            .fetch_optional(conn)
-            .await
-    }
-
-    fn from_row(row: &PgRow) -> Result<Self, sqlx::Error> {
-        Ok(Self {
-            sequence_increment: row.try_get("sequence_increment")?,
-            sequence_cache: row.try_get("sequence_cache")?,
-            sequence_cycles: row.try_get("sequence_cycles")?,
-            has_primary_key: row.try_get("has_primary_key")?,
-            instead_rules: row.try_get("instead_rules")?,
-            row_triggers: row.try_get("row_triggers")?,
-            row_security: row.try_get("row_security")?,
-            is_subscriber: row.try_get("is_subscriber")?,
-            has_doorbell: row.try_get("has_doorbell")?,
-            unlogged: row.try_get("unlogged")?,
-            missing: row.try_get("missing")?,
-            public_functions: row.try_get("public_functions")?,
-        })
+        statement::query_as(include_str!("sql/check_table.sql")).bind(schema.as_str()).fetch_optional(conn).await
     }
 
     /// Checks that the id sequence hands out ids in insert order, which the relay relies on to skip no event.

@@ -5,16 +5,16 @@ use std::time::{Duration, SystemTime};
 
 use futures_util::TryStreamExt as _;
 use outbox_core::EventId;
-use sqlx::postgres::{PgArguments, PgRow};
+use sqlx::postgres::PgArguments;
 use sqlx::query::Query;
-use sqlx::{Arguments as _, AssertSqlSafe, PgConnection, Postgres, Row as _};
+use sqlx::{Arguments as _, AssertSqlSafe, FromRow, PgConnection, Postgres, Row as _};
 
 use crate::SchemaName;
 use crate::admin::change::{Change, ExtraParameter};
 use crate::admin::error_pattern;
 use crate::admin::operator::{Changed, Operator, Selector};
 use crate::admin::status::Count;
-use crate::admin::timestamp::{duration, system_time};
+use crate::admin::timestamp::Micros;
 use crate::db::error::QueryError;
 use crate::db::{session, statement};
 
@@ -35,21 +35,25 @@ const LOCK_SQL: &str = include_str!("sql/dead_letters_lock.sql");
 const DISCARD_LOCK_SQL: &str = include_str!("sql/dead_letters_discard_lock.sql");
 
 /// A reason why events were dead-lettered: one error, and the number of dead letters that have it.
-#[derive(Debug, Clone, PartialEq, Eq)]
+#[derive(Debug, Clone, PartialEq, Eq, FromRow)]
 #[non_exhaustive]
 pub struct Reason {
     /// The kind of error.
+    #[sqlx(rename = "reason_kind")]
     pub kind: String,
     /// The error text.
+    #[sqlx(rename = "reason")]
     pub error: String,
     /// The number of dead letters with this error.
+    #[sqlx(try_from = "i64")]
     pub events: u64,
     /// When the latest of them was dead-lettered.
+    #[sqlx(try_from = "Micros")]
     pub last_at: SystemTime,
 }
 
 /// A dead letter without its body.
-#[derive(Debug, Clone, PartialEq, Eq)]
+#[derive(Debug, Clone, PartialEq, Eq, FromRow)]
 #[non_exhaustive]
 pub struct DeadLetter {
     /// The row id that the event had in `events`. Listings are sorted and paginated by it.
@@ -63,17 +67,20 @@ pub struct DeadLetter {
     /// The event type.
     pub event_type: String,
     /// The number of failed attempts.
+    #[sqlx(try_from = "i32")]
     pub attempts: u32,
     /// The kind of the final error.
+    #[sqlx(rename = "reason_kind")]
     pub kind: String,
     /// The text of the final error, by which [`reasons`] groups dead letters.
     pub reason: String,
     /// The time since it was dead-lettered, by the database clock.
+    #[sqlx(try_from = "Micros")]
     pub since: Duration,
 }
 
 /// The headers and payload of a dead letter.
-#[derive(Debug, Clone, PartialEq, Eq)]
+#[derive(Debug, Clone, PartialEq, Eq, FromRow)]
 #[non_exhaustive]
 pub struct Body {
     /// The event's headers, as stored.
@@ -85,6 +92,7 @@ pub struct Body {
     /// The payload's content type, if the producer set one.
     pub content_type: Option<String>,
     /// When the producer's transaction began.
+    #[sqlx(rename = "created", try_from = "Micros")]
     pub created_at: SystemTime,
 }
 
@@ -187,7 +195,7 @@ pub async fn show(
     event_id: EventId,
 ) -> Result<Vec<(DeadLetter, Body)>, QueryError> {
     let sql = schema.sql(include_str!("sql/dead_letters_show.sql"));
-    let query = statement::query(AssertSqlSafe(sql)).bind(event_id.as_uuid());
+    let query = statement::query(AssertSqlSafe(sql)).bind(event_id);
     let rows = session::fetch_rows(conn, query).await?;
     Ok(rows.iter().map(|row| Ok((DeadLetter::from_row(row)?, Body::from_row(row)?))).collect::<sqlx::Result<_>>()?)
 }
@@ -198,7 +206,7 @@ pub async fn show(
 /// Returns the database error.
 pub async fn size(conn: &mut PgConnection, schema: &SchemaName, event_id: EventId) -> Result<u64, QueryError> {
     let sql = schema.sql(include_str!("sql/dead_letters_size.sql"));
-    let query = statement::query(AssertSqlSafe(sql)).bind(event_id.as_uuid());
+    let query = statement::query(AssertSqlSafe(sql)).bind(event_id);
     let (bytes,): (i64,) = session::fetch_one(conn, query).await?;
     Ok(unsigned(bytes))
 }
@@ -311,46 +319,4 @@ fn capped_total(rows: u64) -> Count {
 /// Converts a count or a size from SQL, which is never negative.
 const fn unsigned(number: i64) -> u64 {
     number.unsigned_abs()
-}
-
-impl Reason {
-    /// Decodes a row of `dead_letters_reasons.sql` or `dead_letters_errors.sql`.
-    fn from_row(row: &PgRow) -> Result<Self, sqlx::Error> {
-        Ok(Self {
-            kind: row.try_get("reason_kind")?,
-            error: row.try_get("reason")?,
-            events: unsigned(row.try_get("events")?),
-            last_at: system_time(row.try_get("last_at")?),
-        })
-    }
-}
-
-impl DeadLetter {
-    /// Decodes a row of `dead_letters_list.sql`, or the first columns of `dead_letters_show.sql`.
-    fn from_row(row: &PgRow) -> Result<Self, sqlx::Error> {
-        Ok(Self {
-            id: row.try_get("id")?,
-            event_id: EventId::from_uuid(row.try_get("event_id")?),
-            aggregate_type: row.try_get("aggregate_type")?,
-            aggregate_id: row.try_get("aggregate_id")?,
-            event_type: row.try_get("event_type")?,
-            attempts: u32::try_from(row.try_get::<i32, _>("attempts")?).unwrap_or(0),
-            kind: row.try_get("reason_kind")?,
-            reason: row.try_get("reason")?,
-            since: duration(row.try_get("since")?),
-        })
-    }
-}
-
-impl Body {
-    /// Decodes the columns of `dead_letters_show.sql` that follow those of [`DeadLetter`].
-    fn from_row(row: &PgRow) -> Result<Self, sqlx::Error> {
-        Ok(Self {
-            headers: row.try_get("headers")?,
-            payload: row.try_get("payload")?,
-            payload_bytes: row.try_get("payload_bytes")?,
-            content_type: row.try_get("content_type")?,
-            created_at: system_time(row.try_get("created")?),
-        })
-    }
 }

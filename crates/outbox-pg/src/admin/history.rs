@@ -7,9 +7,7 @@ use std::sync::Arc;
 use std::time::{Duration, SystemTime};
 
 use outbox_core::EventId;
-use sqlx::postgres::PgRow;
-use sqlx::{AssertSqlSafe, Executor as _, PgConnection, Row as _};
-use uuid::Uuid;
+use sqlx::{AssertSqlSafe, Executor as _, FromRow, PgConnection};
 
 use crate::SchemaName;
 use crate::admin::change::batch_len;
@@ -23,14 +21,16 @@ use crate::db::statement;
 pub const MAX_CHANGED: usize = 1_000;
 
 /// A published event and its location in the history.
-#[derive(Debug, Clone, PartialEq, Eq)]
+#[derive(Debug, Clone, PartialEq, Eq, FromRow)]
 #[non_exhaustive]
 pub struct Published {
     /// The row id under which the event was first delivered. Replays follow this order.
+    #[sqlx(rename = "first_id")]
     pub id: i64,
     /// The event id.
     pub event_id: EventId,
     /// The row's current id, which is higher if the event has been replayed.
+    #[sqlx(rename = "id")]
     row_id: i64,
     /// The row's physical location within its history partition.
     ctid: String,
@@ -191,7 +191,7 @@ impl Resend {
     async fn execute(&self, transaction: &mut PgConnection, batch: &[Published]) -> Result<u64, sqlx::Error> {
         // The statement locates each row by its `ctid`. It also compares both ids, because a `ctid` can be reused.
         let row_ids: Vec<i64> = batch.iter().map(|event| event.row_id).collect();
-        let event_ids: Vec<Uuid> = batch.iter().map(|event| event.event_id.as_uuid()).collect();
+        let event_ids: Vec<EventId> = batch.iter().map(|event| event.event_id).collect();
         let ctids: Vec<&str> = batch.iter().map(|event| event.ctid.as_str()).collect();
         let first_ids: Vec<i64> = batch.iter().map(|event| event.id).collect();
 
@@ -206,18 +206,5 @@ impl Resend {
 
         let moved: i64 = query.fetch_one(transaction).await?;
         Ok(moved.unsigned_abs())
-    }
-}
-
-impl Published {
-    /// Decodes a row of `history_find.sql`.
-    fn from_row(row: &PgRow) -> Result<Self, sqlx::Error> {
-        Ok(Self {
-            id: row.try_get("first_id")?,
-            row_id: row.try_get("id")?,
-            event_id: EventId::from_uuid(row.try_get("event_id")?),
-            ctid: row.try_get("ctid")?,
-            bytes: row.try_get("bytes")?,
-        })
     }
 }

@@ -3,14 +3,13 @@
 use std::time::Duration;
 
 use outbox_core::EventId;
-use sqlx::postgres::PgRow;
-use sqlx::{AssertSqlSafe, PgConnection, Row as _};
+use sqlx::{AssertSqlSafe, FromRow, PgConnection, Row as _};
 
 use crate::SchemaName;
 use crate::admin::change::{Change, ExtraParameter};
 use crate::admin::operator::{Changed, Operator, Selector};
 use crate::admin::status::COUNT_LIMIT;
-use crate::admin::timestamp::duration;
+use crate::admin::timestamp::OptionalMicros;
 use crate::db::error::QueryError;
 use crate::db::{session, statement};
 
@@ -18,7 +17,7 @@ use crate::db::{session, statement};
 pub const MAX_CHANGED: u32 = 10_000;
 
 /// An event waiting for a retry. On an ordered route, later events of its aggregate wait too.
-#[derive(Debug, Clone, PartialEq, Eq)]
+#[derive(Debug, Clone, PartialEq, Eq, FromRow)]
 #[non_exhaustive]
 pub struct Waiting {
     /// The row id, by which listings are sorted and paginated.
@@ -32,14 +31,17 @@ pub struct Waiting {
     /// The event type.
     pub event_type: String,
     /// The number of failed attempts.
+    #[sqlx(try_from = "i32")]
     pub attempts: u32,
     /// The number of relay crashes attributed to this event.
+    #[sqlx(try_from = "i32")]
     pub crashes: u32,
     /// The kind of the last error.
     pub kind: String,
     /// The last error.
     pub error: String,
     /// The time until the next attempt: zero if due, `None` if postponed indefinitely.
+    #[sqlx(try_from = "OptionalMicros")]
     pub due_in: Option<Duration>,
 }
 
@@ -114,23 +116,4 @@ pub async fn retry_now(
         limit: MAX_CHANGED,
     };
     Ok(change.apply_and_signal(conn, schema, selector, operator, after).await?)
-}
-
-impl Waiting {
-    /// Decodes a row of `retries_list.sql`.
-    fn from_row(row: &PgRow) -> Result<Self, sqlx::Error> {
-        Ok(Self {
-            id: row.try_get("id")?,
-            event_id: EventId::from_uuid(row.try_get("event_id")?),
-            aggregate_type: row.try_get("aggregate_type")?,
-            aggregate_id: row.try_get("aggregate_id")?,
-            event_type: row.try_get("event_type")?,
-            // A CHECK constraint excludes negative counts.
-            attempts: u32::try_from(row.try_get::<i32, _>("attempts")?).unwrap_or(0),
-            crashes: u32::try_from(row.try_get::<i32, _>("crashes")?).unwrap_or(0),
-            kind: row.try_get("kind")?,
-            error: row.try_get("error")?,
-            due_in: row.try_get::<Option<i64>, _>("due_in")?.map(duration),
-        })
-    }
 }

@@ -18,7 +18,7 @@ use uuid::Uuid;
 use crate::SchemaName;
 use crate::admin::operator::{self, Operator};
 use crate::admin::status::COUNT_LIMIT;
-use crate::admin::timestamp::system_time;
+use crate::admin::timestamp::{Micros, system_time};
 use crate::db::error::QueryError;
 use crate::db::{session, statement};
 
@@ -93,7 +93,7 @@ impl Routing {
 }
 
 /// An operator's pause of a route, or a cut-over's pause of all routes.
-#[derive(Debug, Clone, PartialEq, Eq)]
+#[derive(Debug, Clone, PartialEq, Eq, FromRow)]
 #[non_exhaustive]
 pub struct Pause {
     /// The route's name, or `cutover:` and the name of the table.
@@ -103,6 +103,7 @@ pub struct Pause {
     /// The operator's name, or else the database login.
     pub actor: String,
     /// When the route was paused.
+    #[sqlx(try_from = "Micros")]
     pub since: SystemTime,
     /// Whether a cut-over waits for the old relay to drain.
     pub is_cutover: bool,
@@ -157,8 +158,7 @@ pub async fn list(conn: &mut PgConnection, schema: &SchemaName) -> Result<Routin
     let mut tx = session::begin_query(conn).await?;
 
     let routes = active_routes(&mut tx, schema).await?;
-    let pauses = statement::query(AssertSqlSafe(schema.sql(include_str!("sql/routes_pauses.sql"))))
-        .try_map(|row| Pause::from_row(&row))
+    let pauses: Vec<Pause> = statement::query_as(AssertSqlSafe(schema.sql(include_str!("sql/routes_pauses.sql"))))
         .fetch_all(&mut *tx)
         .await?;
     let members = statement::query(AssertSqlSafe(schema.sql(include_str!("sql/routes_relays.sql"))))
@@ -285,19 +285,6 @@ async fn change(
 
     tx.commit().await?;
     Ok(has_changed)
-}
-
-impl Pause {
-    /// Decodes a row of `routes_pauses.sql`.
-    fn from_row(row: &PgRow) -> Result<Self, sqlx::Error> {
-        Ok(Self {
-            route: row.try_get("route")?,
-            reason: row.try_get("reason")?,
-            actor: row.try_get("actor")?,
-            since: system_time(row.try_get("since")?),
-            is_cutover: row.try_get("is_cutover")?,
-        })
-    }
 }
 
 impl Member {

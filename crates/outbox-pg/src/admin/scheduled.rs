@@ -3,13 +3,12 @@
 use std::time::SystemTime;
 
 use outbox_core::EventId;
-use sqlx::postgres::PgRow;
-use sqlx::{Arguments as _, AssertSqlSafe, PgConnection, Row as _};
+use sqlx::{Arguments as _, AssertSqlSafe, FromRow, PgConnection};
 
 use crate::SchemaName;
 use crate::admin::change::{Change, ExtraParameter};
 use crate::admin::operator::{Changed, Operator, Selector};
-use crate::admin::timestamp::{micros, system_time};
+use crate::admin::timestamp::{Micros, micros};
 use crate::db::error::QueryError;
 use crate::db::{session, statement};
 
@@ -17,7 +16,7 @@ use crate::db::{session, statement};
 pub const MAX_CHANGED: u32 = 10_000;
 
 /// A scheduled event.
-#[derive(Debug, Clone, PartialEq, Eq)]
+#[derive(Debug, Clone, PartialEq, Eq, FromRow)]
 #[non_exhaustive]
 pub struct Scheduled {
     /// The row id, which follows insertion order. Listings are sorted and paginated by it.
@@ -31,6 +30,7 @@ pub struct Scheduled {
     /// The event type.
     pub event_type: String,
     /// When the event is due, by the database clock.
+    #[sqlx(try_from = "Micros")]
     pub due_at: SystemTime,
 }
 
@@ -50,8 +50,7 @@ pub async fn list(
     arguments.add(selector.due_before.map(micros)).map_err(sqlx::Error::Encode)?;
     let sql = Selector::sql(schema, include_str!("sql/scheduled_list.sql"));
 
-    let rows = session::fetch_rows(conn, statement::query_with(AssertSqlSafe(sql), arguments)).await?;
-    Ok(rows.iter().map(Scheduled::from_row).collect::<sqlx::Result<_>>()?)
+    Ok(session::fetch_all(conn, statement::query_with(AssertSqlSafe(sql), arguments)).await?)
 }
 
 /// Deletes scheduled events with ids above `after`. Writes an audit record.
@@ -73,18 +72,4 @@ pub async fn cancel(
         limit: MAX_CHANGED,
     };
     Ok(change.apply(conn, schema, selector, operator, after).await?)
-}
-
-impl Scheduled {
-    /// Decodes a row of `scheduled_list.sql`.
-    fn from_row(row: &PgRow) -> Result<Self, sqlx::Error> {
-        Ok(Self {
-            id: row.try_get("id")?,
-            event_id: EventId::from_uuid(row.try_get("event_id")?),
-            aggregate_type: row.try_get("aggregate_type")?,
-            aggregate_id: row.try_get("aggregate_id")?,
-            event_type: row.try_get("event_type")?,
-            due_at: system_time(row.try_get("due_at")?),
-        })
-    }
 }

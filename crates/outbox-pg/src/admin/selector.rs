@@ -17,7 +17,6 @@ use serde::{Serialize, Serializer};
 use sqlx::error::BoxDynError;
 use sqlx::postgres::{PgArguments, PgRow};
 use sqlx::{Arguments as _, AssertSqlSafe, PgConnection};
-use uuid::Uuid;
 
 use crate::SchemaName;
 use crate::admin::error_pattern;
@@ -216,7 +215,7 @@ impl Selector {
 
     /// Binds $3 to $12, which `matches.sql` reads. A NULL matches every event.
     fn bind_filters(&self, arguments: &mut PgArguments) -> Result<(), BoxDynError> {
-        let event_ids: Vec<Uuid> = self.event_ids.iter().map(|id| id.as_uuid()).collect();
+        let event_ids: Vec<&EventId> = self.event_ids.iter().collect();
         let aggregate_types: Vec<&String> = self.aggregate_types.iter().collect();
         let event_types: Vec<&String> = self.event_types.iter().collect();
 

@@ -2,8 +2,7 @@
 
 use std::time::Duration;
 
-use sqlx::postgres::PgRow;
-use sqlx::{FromRow, PgConnection, Row as _};
+use sqlx::{FromRow, PgConnection};
 
 use crate::SchemaName;
 use crate::db::error::QueryError;
@@ -33,7 +32,7 @@ async fn read(conn: &mut PgConnection, schema: &SchemaName) -> sqlx::Result<Vec<
     session::fetch_all(conn, query).await
 }
 
-#[derive(PartialEq, Eq)]
+#[derive(PartialEq, Eq, FromRow)]
 struct TableLock {
     table: String,
     transaction: String,
@@ -49,11 +48,5 @@ impl TableLock {
             schema.quoted(),
             self.table
         )
-    }
-}
-
-impl FromRow<'_, PgRow> for TableLock {
-    fn from_row(row: &PgRow) -> Result<Self, sqlx::Error> {
-        Ok(Self { table: row.try_get("table")?, transaction: row.try_get("transaction")?, pid: row.try_get("pid")? })
     }
 }

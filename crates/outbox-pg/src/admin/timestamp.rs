@@ -21,3 +21,31 @@ pub(crate) fn system_time(micros: i64) -> SystemTime {
 pub(super) fn duration(micros: i64) -> Duration {
     Duration::from_micros(u64::try_from(micros).unwrap_or(0))
 }
+
+/// A column of microseconds. With `#[sqlx(try_from = "Micros")]`, a derived `FromRow` reads it as a time or a duration.
+#[derive(sqlx::Type)]
+#[sqlx(transparent)]
+pub(super) struct Micros(i64);
+
+impl From<Micros> for SystemTime {
+    fn from(micros: Micros) -> Self {
+        system_time(micros.0)
+    }
+}
+
+impl From<Micros> for Duration {
+    fn from(micros: Micros) -> Self {
+        duration(micros.0)
+    }
+}
+
+/// Like [`Micros`], for a duration that can be NULL.
+#[derive(sqlx::Type)]
+#[sqlx(transparent, no_pg_array)]
+pub(super) struct OptionalMicros(Option<i64>);
+
+impl From<OptionalMicros> for Option<Duration> {
+    fn from(micros: OptionalMicros) -> Self {
+        micros.0.map(duration)
+    }
+}

@@ -291,6 +291,7 @@ impl<T> Fetched<T> {
 }
 
 /// A row of `table.sql`.
+#[derive(FromRow)]
 struct TableRow {
     schema: String,
     name: String,
@@ -318,18 +319,6 @@ impl TableRow {
     }
 }
 
-impl FromRow<'_, PgRow> for TableRow {
-    fn from_row(row: &PgRow) -> Result<Self, sqlx::Error> {
-        Ok(Self {
-            schema: row.try_get("schema")?,
-            name: row.try_get("name")?,
-            kind: row.try_get("kind")?,
-            root: row.try_get("root")?,
-            primary_key: row.try_get("primary_key")?,
-        })
-    }
-}
-
 impl FromRow<'_, PgRow> for Column {
     fn from_row(row: &PgRow) -> Result<Self, sqlx::Error> {
         let base_type: String = row.try_get("base_type")?;
@@ -351,22 +340,13 @@ impl FromRow<'_, PgRow> for Column {
 }
 
 /// The row of `surroundings.sql`, which describes the table's database.
+#[derive(FromRow)]
 struct DatabaseRow {
+    #[sqlx(rename = "database")]
     name: String,
     /// The logical replication slots that may read the table.
     slots: Vec<String>,
     time_zone: String,
     /// The current time in UTC, as ISO text like the sampled timestamps.
     now: String,
-}
-
-impl FromRow<'_, PgRow> for DatabaseRow {
-    fn from_row(row: &PgRow) -> Result<Self, sqlx::Error> {
-        Ok(Self {
-            name: row.try_get("database")?,
-            slots: row.try_get("slots")?,
-            time_zone: row.try_get("time_zone")?,
-            now: row.try_get("now")?,
-        })
-    }
 }

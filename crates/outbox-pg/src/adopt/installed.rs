@@ -1,7 +1,6 @@
 //! Checks that later changes to a table or a role have not broken an installed cut-over.
 
-use sqlx::postgres::PgRow;
-use sqlx::{FromRow, PgConnection, Row as _};
+use sqlx::{FromRow, PgConnection};
 
 use super::catalog::{SearchPath, fetch_rows};
 use super::error::AdoptError;
@@ -20,6 +19,7 @@ pub async fn check_cutovers(conn: &mut PgConnection, schema: &SchemaName) -> Res
 }
 
 /// A row of `installed.sql`.
+#[derive(FromRow)]
 struct Problem {
     is_error: bool,
     text: String,
@@ -31,11 +31,5 @@ impl Problem {
             severity: if self.is_error { Severity::Error } else { Severity::Warning },
             text: self.text.replace(char::is_control, " "),
         }
-    }
-}
-
-impl FromRow<'_, PgRow> for Problem {
-    fn from_row(row: &PgRow) -> Result<Self, sqlx::Error> {
-        Ok(Self { is_error: row.try_get(0)?, text: row.try_get(1)? })
     }
 }

@@ -10,7 +10,6 @@ use outbox_core::unstable::UNDECODABLE;
 use outbox_core::{Claimed, Envelope, EventId, Headers, NewEvent, Payload, RetryWait, Retrying};
 use sqlx::postgres::PgRow;
 use sqlx::{Row as _, ValueRef as _};
-use uuid::Uuid;
 
 /// The offset between the Unix epoch and 2000-01-01, from which PostgreSQL counts its timestamps.
 pub(crate) const SECONDS_1970_TO_2000: u64 = 946_684_800;
@@ -60,11 +59,10 @@ pub(crate) fn decode_event(row: &PgRow) -> Result<Claimed, sqlx::Error> {
     let bucket: i16 = row.try_get(column::BUCKET)?;
     let ordering_key: i64 = row.try_get(column::ORDERING_KEY)?; // a hash of the aggregate's type and ID
     let id: i64 = row.try_get(column::ID)?;
-    let event_id: Uuid = row.try_get(column::EVENT_ID)?;
+    let event_id: EventId = row.try_get(column::EVENT_ID)?;
 
     let event = NewEvent::new(aggregate_type, aggregate_id, event_type, payload);
-    let envelope =
-        Envelope::new(id, EventId::from_uuid(event_id), event).with_headers(headers).with_created_at(created_at);
+    let envelope = Envelope::new(id, event_id, event).with_headers(headers).with_created_at(created_at);
     if let Some(header) = envelope.headers.get(DEFECT_HEADER)
         && !is_waiting_message(&envelope)
     {

@@ -212,17 +212,12 @@ pub(super) enum ListenError {
 }
 
 /// The row of `doorbell_ready.sql`.
+#[derive(FromRow)]
 pub(crate) struct TriggerStatus {
     /// The OID of `events`.
     table_oid: i64,
     /// Whether the doorbell trigger exists and fires in ordinary sessions.
     pub(crate) is_enabled: bool,
-}
-
-impl FromRow<'_, PgRow> for TriggerStatus {
-    fn from_row(row: &PgRow) -> sqlx::Result<Self> {
-        Ok(Self { table_oid: row.try_get(0)?, is_enabled: row.try_get(1)? })
-    }
 }
 
 /// Decodes the row of `doorbell_try_lock.sql`.

@@ -3,10 +3,8 @@
 use std::io;
 use std::sync::Arc;
 
-use outbox_core::Envelope;
-use sqlx::postgres::PgRow;
-use sqlx::{AssertSqlSafe, Executor as _, FromRow, PgConnection, Row as _};
-use uuid::Uuid;
+use outbox_core::{Envelope, EventId};
+use sqlx::{AssertSqlSafe, Executor as _, FromRow, PgConnection};
 
 use crate::SchemaName;
 use crate::db::fence::{REPLACED, ServerFence};
@@ -56,7 +54,7 @@ impl Completer {
             let query = statement::query(AssertSqlSafe(Arc::clone(&self.delete_one_sql)))
                 .persistent(uses_named_statements)
                 .bind(event.id)
-                .bind(event.event_id.as_uuid());
+                .bind(event.event_id);
             let deleted = Completed::from_row(&tx.fetch_one(query).await?)?;
 
             self.verify_server(deleted.server)?;
@@ -87,7 +85,7 @@ impl Completer {
         events: &[&Envelope],
     ) -> sqlx::Result<Completed> {
         let ids: Vec<i64> = events.iter().map(|event| event.id).collect();
-        let event_ids: Vec<Uuid> = events.iter().map(|event| event.event_id.as_uuid()).collect();
+        let event_ids: Vec<EventId> = events.iter().map(|event| event.event_id).collect();
 
         // This statement is never a named one. A plan that was cached for an empty queue would scan a full one.
         let query = statement::query(AssertSqlSafe(Arc::clone(sql))).bind(ids).bind(event_ids);
@@ -110,19 +108,13 @@ impl Completer {
 }
 
 /// The row that each statement of a [`Completer`] returns.
+#[derive(FromRow)]
 struct Completed {
     /// The number of events that it has removed.
+    #[sqlx(try_from = "i64")]
     count: u64,
     /// The server that ran it.
     server: StartTime,
     /// Whether it has removed nothing, because the events must go to the history.
     needs_history: bool,
-}
-
-impl FromRow<'_, PgRow> for Completed {
-    fn from_row(row: &PgRow) -> sqlx::Result<Self> {
-        // A count is never negative, so `unsigned_abs` only changes its type.
-        let count: i64 = row.try_get(0)?;
-        Ok(Self { count: count.unsigned_abs(), server: row.try_get(1)?, needs_history: row.try_get(2)? })
-    }
 }

@@ -6,8 +6,7 @@
 use std::ops::Range;
 use std::time::{Duration, SystemTime};
 
-use sqlx::postgres::PgRow;
-use sqlx::{AssertSqlSafe, FromRow, PgConnection, Row as _};
+use sqlx::{AssertSqlSafe, FromRow, PgConnection};
 
 use crate::SchemaName;
 use crate::admin::events;
@@ -71,27 +70,12 @@ async fn oldest_partition_micros(tx: &mut PgConnection, schema: &SchemaName) -> 
         .bind(format!("{}.history", schema.quoted()))
         .fetch_all(tx)
         .await?;
-    Ok(partitions.into_iter().filter_map(|partition| partition.bounds).min_by_key(|bounds| bounds.start))
+    Ok(partitions.into_iter().filter_map(|row| Some(row.begins?..row.ends?)).min_by_key(|bounds| bounds.start))
 }
 
-/// A row of `partitions.sql`.
+/// A row of `partitions.sql`. The default partition has no bounds.
+#[derive(FromRow)]
 struct PartitionRow {
-    /// `None` for the default partition.
-    bounds: Option<Range<i64>>,
-}
-
-impl FromRow<'_, PgRow> for PartitionRow {
-    fn from_row(row: &PgRow) -> sqlx::Result<Self> {
-        const START_COLUMN: usize = 2;
-        const END_COLUMN: usize = 3;
-
-        let start: Option<i64> = row.try_get(START_COLUMN)?;
-        let end: Option<i64> = row.try_get(END_COLUMN)?;
-
-        let bounds = match (start, end) {
-            (Some(start), Some(end)) => Some(start..end),
-            _ => None,
-        };
-        Ok(Self { bounds })
-    }
+    begins: Option<i64>,
+    ends: Option<i64>,
 }

@@ -8,8 +8,7 @@ use std::sync::atomic::{AtomicBool, Ordering::Relaxed};
 use std::time::Duration;
 
 use outbox_core::StoreError;
-use sqlx::postgres::PgRow;
-use sqlx::{AssertSqlSafe, ConnectOptions as _, FromRow, PgConnection, PgPool, PgTransaction, Row as _};
+use sqlx::{AssertSqlSafe, ConnectOptions as _, FromRow, PgConnection, PgPool, PgTransaction};
 
 use super::LockMonitor;
 use crate::db::connect::Connector;
@@ -144,15 +143,10 @@ impl HandlerHost {
 }
 
 /// The row of `handler_settings.sql`.
+#[derive(FromRow)]
 struct RoleSettings {
     statement_timeout_ms: Option<i64>,
     applies_remotely: bool,
-}
-
-impl FromRow<'_, PgRow> for RoleSettings {
-    fn from_row(row: &PgRow) -> sqlx::Result<Self> {
-        Ok(Self { statement_timeout_ms: row.try_get(0)?, applies_remotely: row.try_get(1)? })
-    }
 }
 
 pub(super) fn begin_failed(error: sqlx::Error) -> StoreError {

@@ -14,8 +14,7 @@ use outbox_core::unstable::ANY_AGGREGATE;
 use outbox_core::wire::Received;
 use outbox_core::{Envelope, EventId};
 use siphasher::sip128::{Hasher128 as _, SipHasher13};
-use sqlx::postgres::PgRow;
-use sqlx::{FromRow, Row as _};
+use sqlx::FromRow;
 use uuid::Builder;
 
 use crate::admin::operator::micros;
@@ -184,7 +183,7 @@ impl From<&Envelope> for EventIdentity {
 
 /// What the inbox holds for one ID.
 #[doc(hidden)]
-#[derive(Debug, Clone, PartialEq, Eq)]
+#[derive(Debug, Clone, PartialEq, Eq, FromRow)]
 pub struct Entry {
     fingerprint: Option<Vec<u8>>,
     /// Microseconds since the Unix epoch.
@@ -201,12 +200,6 @@ impl Entry {
     #[must_use]
     pub fn fingerprint(&self) -> Option<&[u8]> {
         self.fingerprint.as_deref()
-    }
-}
-
-impl FromRow<'_, PgRow> for Entry {
-    fn from_row(row: &PgRow) -> sqlx::Result<Self> {
-        Ok(Self { fingerprint: row.try_get("fingerprint")?, recorded_at: row.try_get("recorded_at")? })
     }
 }
 

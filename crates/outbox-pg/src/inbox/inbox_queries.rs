@@ -8,7 +8,6 @@ use std::time::Duration;
 use outbox_core::{EventId, StoreError};
 use sqlx::postgres::PgRow;
 use sqlx::{AssertSqlSafe, Executor as _, FromRow, PgConnection, Row as _};
-use uuid::Uuid;
 
 use super::identity::Entry;
 use super::row::column;
@@ -65,7 +64,6 @@ impl InboxQueries {
             return Ok(HashMap::new());
         }
 
-        let ids: Vec<Uuid> = ids.iter().map(EventId::as_uuid).collect();
         let rows: Vec<KnownRow> = statement::query_as(AssertSqlSafe(Arc::clone(&self.known_sql)))
             .bind(&*self.consumer)
             .bind(ids)
@@ -74,7 +72,7 @@ impl InboxQueries {
             .await
             .map_err(|error| store_error("looking up received IDs", error))?;
 
-        Ok(rows.into_iter().map(|row| (EventId::from_uuid(row.event_id), row.known)).collect())
+        Ok(rows.into_iter().map(|row| (row.event_id, row.known)).collect())
     }
 
     pub(super) async fn record(&self, tx: &mut PgConnection, entries: &[(EventId, Entry)]) -> Result<(), StoreError> {
@@ -84,7 +82,7 @@ impl InboxQueries {
 
         let query = statement::query(AssertSqlSafe(Arc::clone(&self.record_sql)))
             .bind(&*self.consumer)
-            .bind(column(entries, |(id, _)| id.as_uuid()))
+            .bind(column(entries, |(id, _)| *id))
             .bind(column(entries, |(_, entry)| entry.fingerprint()));
         tx.execute(query).await.map_err(|error| store_error("recording received IDs", error))?;
         Ok(())
@@ -115,7 +113,7 @@ pub(super) fn with_both_schemas(template: &str, queue: &SchemaName, inbox: &Sche
 
 /// A row of `queue_known.sql`: an event that is in the inbox.
 struct KnownRow {
-    event_id: Uuid,
+    event_id: EventId,
     known: Known,
 }
 

@@ -255,7 +255,7 @@ impl Inbox {
                 statement::query_as(AssertSqlSafe(self.schema.sql(include_str!("sql/inbox_entry.sql"))))
                     .persistent(self.uses_named_statements)
                     .bind(consumer)
-                    .bind(event.id().as_uuid())
+                    .bind(event.id())
                     .fetch_optional(&mut *tx)
                     .await?;
             if entry.is_some_and(|entry| event.is_recorded_by(&entry)) {
@@ -279,7 +279,7 @@ impl Inbox {
         let inserted = statement::query(AssertSqlSafe(Arc::clone(&self.accept_sql)))
             .persistent(self.uses_named_statements)
             .bind(consumer)
-            .bind(id.as_uuid())
+            .bind(id)
             .bind(event.fingerprint())
             .execute(tx)
             .await?;

@@ -77,7 +77,7 @@ pub struct Publication {
 impl Publication {
     /// Decodes a row of the cursor in `verify_declare.sql`.
     fn decode(row: &PgRow) -> sqlx::Result<Self> {
-        let event_id = EventId::from_uuid(row.try_get(0)?);
+        let event_id = row.try_get(0)?;
         let names: [&str; 3] = [row.try_get(1)?, row.try_get(2)?, row.try_get(3)?];
         let created_at = system_time(row.try_get(6)?);
         let payload: Vec<u8> = row.try_get(7)?;

@@ -4,9 +4,7 @@ use std::collections::HashSet;
 use std::ops::Range;
 use std::time::{Duration, SystemTime};
 
-use sqlx::postgres::PgRow;
-use sqlx::{AssertSqlSafe, FromRow, PgConnection, Row as _};
-use uuid::Uuid;
+use sqlx::{AssertSqlSafe, FromRow, PgConnection};
 
 use super::inbox_queries::with_both_schemas;
 use super::publications::Publication;
@@ -78,7 +76,9 @@ impl Receipts {
         events: &[Publication],
     ) -> sqlx::Result<bool> {
         let sql = with_both_schemas(include_str!("sql/verify_stopped.sql"), other_queue, &self.inbox);
-        let query = statement::query(AssertSqlSafe(sql)).bind(other_queue.as_str()).bind(event_ids(events));
+        let query = statement::query(AssertSqlSafe(sql))
+            .bind(other_queue.as_str())
+            .bind(column(events, |event| event.event_id));
 
         match session::fetch_one(conn, query).await {
             Ok((has_stopped_after_receiving,)) => Ok(has_stopped_after_receiving),
@@ -102,9 +102,9 @@ impl Receipts {
             .bind(&self.consumer)
             .bind(micros(period.start))
             .bind(micros(period.end))
-            .bind(event_ids(events))
+            .bind(column(events, |event| event.event_id))
             .bind(column(events, |event| event.identity.fingerprint()))
-            .bind(column(events, |event| event.identity.derived_id().as_uuid()))
+            .bind(column(events, |event| event.identity.derived_id()))
             .bind(column(events, |event| event.identity.compared_time()));
         let row: LookupRow = session::fetch_one(conn, query).await?;
 
@@ -115,7 +115,7 @@ impl Receipts {
                 .into_iter()
                 .filter_map(|index| usize::try_from(index).ok())
                 .collect(),
-            received_in_period: row.received_in_period.unsigned_abs(),
+            received_in_period: row.received_in_period,
         })
     }
 
@@ -150,30 +150,17 @@ pub struct Lookup {
     pub received_in_period: u64,
 }
 
-fn event_ids(events: &[Publication]) -> Vec<Uuid> {
-    events.iter().map(|event| event.event_id.as_uuid()).collect()
-}
-
 /// A row of `inboxes.sql`.
+#[derive(FromRow)]
 struct InboxRow {
     schema: String,
     is_readable: bool,
 }
 
-impl FromRow<'_, PgRow> for InboxRow {
-    fn from_row(row: &PgRow) -> sqlx::Result<Self> {
-        Ok(Self { schema: row.try_get(0)?, is_readable: row.try_get(1)? })
-    }
-}
-
 /// The row of `verify_absent.sql`.
+#[derive(FromRow)]
 struct LookupRow {
     absent: Option<Vec<i64>>,
-    received_in_period: i64,
-}
-
-impl FromRow<'_, PgRow> for LookupRow {
-    fn from_row(row: &PgRow) -> sqlx::Result<Self> {
-        Ok(Self { absent: row.try_get(0)?, received_in_period: row.try_get(1)? })
-    }
+    #[sqlx(try_from = "i64")]
+    received_in_period: u64,
 }

@@ -1,8 +1,7 @@
 //! Takes undecodable messages out of a consumer's local queue after an operator has redriven them.
 
 use outbox_core::{Envelope, Headers, MAX_RECEIVE_BYTES, Undecodable};
-use sqlx::postgres::PgRow;
-use sqlx::{AssertSqlSafe, FromRow, PgConnection, Row as _};
+use sqlx::{AssertSqlSafe, FromRow, PgConnection};
 
 use super::undecodable;
 use crate::SchemaName;
@@ -22,6 +21,7 @@ pub(super) async fn take_oldest(
 }
 
 /// A row of `queue_take_redriven.sql`.
+#[derive(FromRow)]
 struct RedrivenRow {
     /// A JSON object.
     headers: String,
@@ -32,11 +32,5 @@ impl RedrivenRow {
     fn into_message(self) -> Undecodable {
         let headers = outbox_core::parse_headers(self.headers.as_bytes()).map(Headers::from_iter).unwrap_or_default();
         undecodable::restore(headers, self.body.into())
-    }
-}
-
-impl FromRow<'_, PgRow> for RedrivenRow {
-    fn from_row(row: &PgRow) -> sqlx::Result<Self> {
-        Ok(Self { headers: row.try_get(0)?, body: row.try_get(1)? })
     }
 }

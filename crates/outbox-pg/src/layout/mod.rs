@@ -9,7 +9,6 @@
 //! event. Any write to a managed table makes Citus use two-phase commit instead. The outbox's tables therefore need the
 //! trigger from `migrate/sql/two_phase_commit.sql`, which makes such a write.
 
-use sqlx::postgres::PgRow;
 use sqlx::{Executor as _, FromRow, PgConnection, Row as _};
 
 use crate::SchemaName;
@@ -196,7 +195,7 @@ fn unsupported(signs: &[String]) -> Option<&'static Unsupported> {
 }
 
 /// A row of `citus.sql`.
-#[derive(Debug, Clone, Default, PartialEq, Eq)]
+#[derive(Debug, Clone, Default, PartialEq, Eq, FromRow)]
 struct Citus {
     has_workers: bool,
     is_worker: bool,
@@ -204,17 +203,6 @@ struct Citus {
     managed: Vec<String>,
     /// A table lacks a working trigger to force two-phase commit.
     lacks_trigger: bool,
-}
-
-impl FromRow<'_, PgRow> for Citus {
-    fn from_row(row: &PgRow) -> Result<Self, sqlx::Error> {
-        Ok(Self {
-            has_workers: row.try_get(0)?,
-            is_worker: row.try_get(1)?,
-            managed: row.try_get(2)?,
-            lacks_trigger: row.try_get(3)?,
-        })
-    }
 }
 
 #[cfg(test)]

@@ -375,17 +375,14 @@ async fn with_timeout(sample: impl Future<Output = sqlx::Result<()>>) -> Result<
 }
 
 /// How far vacuum is behind.
+#[derive(FromRow)]
 struct Vacuum {
     /// The age of the oldest snapshot, in transactions.
+    #[sqlx(try_from = "i64")]
     oldest_xmin_age: u64,
     /// The dead rows in `events`.
+    #[sqlx(try_from = "i64")]
     dead_rows: u64,
-}
-
-impl FromRow<'_, PgRow> for Vacuum {
-    fn from_row(row: &PgRow) -> sqlx::Result<Self> {
-        Ok(Self { oldest_xmin_age: unsigned(row.try_get(0)?), dead_rows: unsigned(row.try_get(1)?) })
-    }
 }
 
 async fn read_vacuum(conn: &mut PgConnection, schema: &SchemaName) -> sqlx::Result<Vacuum> {

@@ -5,8 +5,7 @@
 
 use std::time::Duration;
 
-use sqlx::postgres::PgRow;
-use sqlx::{AssertSqlSafe, Connection as _, FromRow, PgConnection, Row as _};
+use sqlx::{AssertSqlSafe, Connection as _, FromRow, PgConnection};
 
 use super::error::MigrateError;
 use crate::SchemaName;
@@ -55,15 +54,10 @@ async fn next_step(conn: &mut PgConnection, schema: &SchemaName) -> sqlx::Result
 }
 
 /// The next step towards a valid index on one partition.
+#[derive(FromRow)]
 struct NextStep {
     /// Builds the index, or drops an invalid one that an interrupted build has left.
     statement: String,
     /// Another session is already building an index on the partition.
     is_being_built: bool,
-}
-
-impl FromRow<'_, PgRow> for NextStep {
-    fn from_row(row: &PgRow) -> sqlx::Result<Self> {
-        Ok(Self { statement: row.try_get(0)?, is_being_built: row.try_get(1)? })
-    }
 }

@@ -2,8 +2,7 @@
 
 use std::collections::BTreeMap;
 
-use sqlx::postgres::PgRow;
-use sqlx::{AssertSqlSafe, FromRow, PgConnection, Row as _};
+use sqlx::{AssertSqlSafe, FromRow, PgConnection};
 
 use super::error::MigrateError;
 use super::steps::{STEPS, Step};
@@ -70,28 +69,18 @@ impl Records {
     }
 }
 
+#[derive(FromRow)]
 struct Record {
     version: i64,
     checksum: Vec<u8>,
     success: bool,
 }
 
-impl FromRow<'_, PgRow> for Record {
-    fn from_row(row: &PgRow) -> sqlx::Result<Self> {
-        Ok(Self { version: row.try_get(0)?, checksum: row.try_get(1)?, success: row.try_get(2)? })
-    }
-}
-
 /// Whether a table and its schema exist.
+#[derive(FromRow)]
 pub(crate) struct Presence {
     pub(crate) has_schema: bool,
     pub(crate) has_table: bool,
-}
-
-impl FromRow<'_, PgRow> for Presence {
-    fn from_row(row: &PgRow) -> sqlx::Result<Self> {
-        Ok(Self { has_schema: row.try_get(0)?, has_table: row.try_get(1)? })
-    }
 }
 
 /// Creates the schema and the table if they are missing. Returns which of them existed before.

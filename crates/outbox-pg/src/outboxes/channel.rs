@@ -7,7 +7,7 @@ const NAME_PREFIX: &str = "outbox_";
 /// The channel that an outbox's commits notify. It is displayed as its name, such as `outbox_16384`.
 ///
 /// The number is the OID of the outbox's table `events`. It is also the key of the outbox's doorbell lock.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Hash, sqlx::FromRow)]
 pub(super) struct Channel {
     pub(super) table_oid: i64,
 }

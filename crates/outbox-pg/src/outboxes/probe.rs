@@ -223,6 +223,7 @@ async fn read_catalog(connection: &mut PgConnection, targets: &[Target]) -> Resu
 }
 
 /// A row of `probe_catalog.sql`.
+#[derive(FromRow)]
 struct CatalogRow {
     is_replica: bool,
     has_schema: bool,
@@ -257,20 +258,6 @@ impl CatalogRow {
     fn channel(&self) -> Option<Channel> {
         let table_oid = self.events_oid?;
         self.has_notify_trigger.then_some(Channel { table_oid })
-    }
-}
-
-impl FromRow<'_, PgRow> for CatalogRow {
-    fn from_row(row: &PgRow) -> sqlx::Result<Self> {
-        Ok(Self {
-            is_replica: row.try_get(0)?,
-            has_schema: row.try_get(1)?,
-            events_oid: row.try_get(2)?,
-            is_migrated: row.try_get(3)?,
-            may_read: row.try_get(4)?,
-            has_row_security: row.try_get(5)?,
-            has_notify_trigger: row.try_get(6)?,
-        })
     }
 }
 

@@ -3,8 +3,7 @@
 use std::time::Duration;
 
 use outbox_core::StoreError;
-use sqlx::postgres::PgRow;
-use sqlx::{AssertSqlSafe, Connection as _, FromRow, PgConnection, Row as _};
+use sqlx::{AssertSqlSafe, Connection as _, FromRow, PgConnection};
 
 use super::budget::Budget;
 use super::database::with_timeout;
@@ -16,13 +15,16 @@ use crate::db::{session, statement};
 const TIMEOUT: Duration = Duration::from_secs(10);
 
 /// The rows in an outbox's former place, each count capped at 10,000.
-#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, FromRow)]
 pub struct Remains {
     /// Events that are committed and not yet acknowledged.
+    #[sqlx(try_from = "i64")]
     pub pending: u64,
     /// Events that have a due time.
+    #[sqlx(try_from = "i64")]
     pub scheduled: u64,
     /// Dead letters.
+    #[sqlx(try_from = "i64")]
     pub dead_letters: u64,
 }
 
@@ -37,11 +39,11 @@ impl Remains {
 
         let count = async |connection: &mut PgConnection| {
             let query = statement::query(AssertSqlSafe(former.schema.sql(include_str!("sql/remains.sql"))));
-            let counts: Counts = session::fetch_one(connection, query).await?;
+            let remains: Self = session::fetch_one(connection, query).await?;
             let server = primary::identify(connection).await?.id;
-            Ok((counts, server))
+            Ok((remains, server))
         };
-        let (Counts(remains), former_server) = visit(former, count).await?;
+        let (remains, former_server) = visit(former, count).await?;
 
         if let Some(current) = current
             && current.schema == former.schema
@@ -50,19 +52,6 @@ impl Remains {
             return Ok(Self::default());
         }
         Ok(remains)
-    }
-}
-
-/// The row of `remains.sql`. The wrapper keeps `FromRow` out of the public API.
-struct Counts(Remains);
-
-impl FromRow<'_, PgRow> for Counts {
-    fn from_row(row: &PgRow) -> sqlx::Result<Self> {
-        Ok(Self(Remains {
-            pending: row.try_get::<i64, _>(0)?.unsigned_abs(),
-            scheduled: row.try_get::<i64, _>(1)?.unsigned_abs(),
-            dead_letters: row.try_get::<i64, _>(2)?.unsigned_abs(),
-        }))
     }
 }
 

@@ -17,13 +17,11 @@ use std::time::Duration;
 
 use async_trait::async_trait;
 use outbox_core::{
-    CallMode, Capabilities, Envelope, ErrorKind, PublishError, PublishReport, Publisher, Receipt, StoreError,
+    CallMode, Capabilities, Envelope, ErrorKind, EventId, PublishError, PublishReport, Publisher, Receipt, StoreError,
     StoreErrorKind,
 };
 use parking_lot::Mutex;
-use sqlx::postgres::PgRow;
 use sqlx::{Executor as _, FromRow, PgConnection, Row as _};
-use uuid::Uuid;
 
 use super::queue::Queue;
 use crate::db::lock_wait::LockWait;
@@ -323,12 +321,12 @@ enum Location {
 #[derive(Clone, Copy)]
 struct EventKey {
     row_id: i64,
-    event_id: Uuid,
+    event_id: EventId,
 }
 
 impl EventKey {
     fn of(event: &Envelope) -> Self {
-        Self { row_id: event.id, event_id: event.event_id.as_uuid() }
+        Self { row_id: event.id, event_id: event.event_id }
     }
 }
 
@@ -340,23 +338,19 @@ enum IfInactive {
 }
 
 /// The row of `copy.sql`.
+#[derive(FromRow)]
 struct CopyResponse {
     /// Whether the queue is active.
     is_active: bool,
     /// The server that ran the statement.
+    #[sqlx(rename = "started")]
     server: StartTime,
-}
-
-impl FromRow<'_, PgRow> for CopyResponse {
-    fn from_row(row: &PgRow) -> sqlx::Result<Self> {
-        Ok(Self { is_active: row.try_get(0)?, server: row.try_get(1)? })
-    }
 }
 
 /// Returns the parameters of `copy.sql` as SQL literals.
 fn copy_arguments(keys: &[EventKey], expected_server: Option<StartTime>, if_inactive: IfInactive) -> [String; 4] {
     let row_ids: Vec<i64> = keys.iter().map(|key| key.row_id).collect();
-    let event_ids: Vec<Uuid> = keys.iter().map(|key| key.event_id).collect();
+    let event_ids: Vec<EventId> = keys.iter().map(|key| key.event_id).collect();
     let expected_start_time = expected_server.unwrap_or(NO_SERVER);
     let even_if_inactive = if_inactive == IfInactive::CopyAnyway;
 

@@ -14,8 +14,8 @@
 //! Every transaction that reads events compares the epoch files too, in [`Epoch::verify_files`].
 
 use outbox_core::{StoreError, StoreErrorKind};
-use sqlx::Row as _;
 use sqlx::postgres::PgRow;
+use sqlx::{FromRow, Row as _};
 use tokio::time::Instant;
 
 use crate::SchemaName;
@@ -82,7 +82,7 @@ impl Epoch {
             return Err(replica().into());
         }
 
-        let identity = Identity::decode(row)?;
+        let identity = Identity::from_row(row)?;
         if let Some(before) = &self.identity
             && let Some(reason) = before.discontinuity(&identity)
         {
@@ -143,7 +143,7 @@ pub(super) struct Observed {
 }
 
 /// Identifies one run of the server and its ID sequence.
-#[derive(Debug, Clone, PartialEq, Eq)]
+#[derive(Debug, Clone, PartialEq, Eq, FromRow)]
 struct Identity {
     started: StartTime,
     /// The PIDs of the server's background processes, or empty if they were not listed.
@@ -152,21 +152,13 @@ struct Identity {
     /// start again, and the event IDs of uncommitted transactions may be reused.
     processes: Vec<i32>,
     /// The epoch files.
+    #[sqlx(rename = "epoch_files")]
     files: String,
     /// The sequence's value: the last allocated ID.
     value: i64,
 }
 
 impl Identity {
-    fn decode(row: &PgRow) -> Result<Self, sqlx::Error> {
-        Ok(Self {
-            started: row.try_get("started")?,
-            processes: row.try_get("processes")?,
-            files: row.try_get("epoch_files")?,
-            value: row.try_get("value")?,
-        })
-    }
-
     /// Returns the reason if the server was restarted or the outbox was reset between this read and `later`.
     fn discontinuity(&self, later: &Self) -> Option<String> {
         if self.started != later.started {

@@ -9,8 +9,8 @@
 //! It owns no buckets and has no share of them.
 
 use outbox_core::{Routes, StoreError, StoreErrorKind};
-use sqlx::postgres::{PgConnection, PgRow};
-use sqlx::{AssertSqlSafe, Executor as _, FromRow, Row as _};
+use sqlx::postgres::PgConnection;
+use sqlx::{AssertSqlSafe, Executor as _, FromRow};
 
 use crate::db::session::CallError;
 use crate::db::statement;
@@ -99,6 +99,7 @@ pub(super) async fn lock(
 }
 
 /// The row of `lock_config.sql`.
+#[derive(FromRow)]
 pub(super) struct LockedConfig {
     active_fingerprint: Option<String>,
     active_routes_json: Option<String>,
@@ -138,17 +139,6 @@ impl LockedConfig {
         }
 
         serde_json::to_string(&pauses).map(Some)
-    }
-}
-
-impl FromRow<'_, PgRow> for LockedConfig {
-    fn from_row(row: &PgRow) -> sqlx::Result<Self> {
-        Ok(Self {
-            active_fingerprint: row.try_get(0)?,
-            active_routes_json: row.try_get(1)?,
-            our_fingerprint: row.try_get(2)?,
-            pauses_json: row.try_get(3)?,
-        })
     }
 }
 

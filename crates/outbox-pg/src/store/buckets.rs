@@ -93,16 +93,12 @@ fn convert_count<T: TryFrom<S> + Default, S>(count: S) -> T {
 }
 
 /// A row of `take_buckets.sql`.
+#[derive(FromRow)]
 pub(super) struct TakenBucket {
     bucket: i16,
     /// Its new fencing token, which makes the writes of earlier owners fail.
     token: i64,
     /// How many of its owners have crashed in a row.
+    #[sqlx(rename = "deaths")]
     crash_count: i32,
-}
-
-impl FromRow<'_, PgRow> for TakenBucket {
-    fn from_row(row: &PgRow) -> sqlx::Result<Self> {
-        Ok(Self { bucket: row.try_get("bucket")?, token: row.try_get("token")?, crash_count: row.try_get("deaths")? })
-    }
 }

@@ -4,8 +4,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use outbox_core::{StoreError, StoreErrorKind};
-use sqlx::postgres::PgRow;
-use sqlx::{AssertSqlSafe, FromRow, Row as _};
+use sqlx::{AssertSqlSafe, FromRow};
 
 use crate::db::lock_wait::LockWait;
 use crate::db::schema::SchemaName;
@@ -61,21 +60,15 @@ impl LaneCheck {
 }
 
 /// The row of `lane_ready.sql`.
+#[derive(FromRow)]
 struct LaneReadiness {
     /// Row-level security hides events from the role.
+    #[sqlx(rename = "hidden_rows")]
     has_hidden_rows: bool,
     /// The sequence neither caches, skips nor reuses IDs.
+    #[sqlx(rename = "one_by_one")]
     allocates_one_by_one: bool,
     /// A restore adds the key only after it has loaded the events.
+    #[sqlx(rename = "has_key")]
     has_primary_key: bool,
-}
-
-impl FromRow<'_, PgRow> for LaneReadiness {
-    fn from_row(row: &PgRow) -> Result<Self, sqlx::Error> {
-        Ok(Self {
-            has_hidden_rows: row.try_get("hidden_rows")?,
-            allocates_one_by_one: row.try_get("one_by_one")?,
-            has_primary_key: row.try_get("has_key")?,
-        })
-    }
 }

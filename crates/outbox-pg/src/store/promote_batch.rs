@@ -11,7 +11,7 @@ use std::time::Duration;
 
 use outbox_core::{EventId, StoreError, StoreErrorKind};
 use sqlx::postgres::PgRow;
-use sqlx::{AssertSqlSafe, Executor as _, Row as _};
+use sqlx::{AssertSqlSafe, Executor as _, FromRow, Row as _};
 use tokio::time::Instant;
 
 use crate::db::error::{is_in_function, server_error};
@@ -121,7 +121,7 @@ impl BatchPromoter {
         }
 
         let row = result?;
-        Ok(Batch::decode(&row)?)
+        Ok(Batch::from_row(&row)?)
     }
 
     fn adapt_max_size(&self, batch_size: u32, timing: Timing) {
@@ -163,7 +163,7 @@ impl DueEvent {
     fn decode(row: &PgRow) -> Result<Self, sqlx::Error> {
         Ok(Self {
             position: Position::new(row.try_get("due_at_text")?, Some(row.try_get("id")?)),
-            event_id: EventId::from_uuid(row.try_get("event_id")?),
+            event_id: row.try_get("event_id")?,
             aggregate_type: String::from_utf8_lossy(&row.try_get::<Vec<u8>, _>("aggregate_type_bytes")?).into_owned(),
             aggregate_id: String::from_utf8_lossy(&row.try_get::<Vec<u8>, _>("aggregate_id_bytes")?).into_owned(),
         })
@@ -183,8 +183,10 @@ impl Check {
 }
 
 /// The row of `promote.sql`.
+#[derive(FromRow)]
 pub(super) struct Batch {
     /// The number of events promoted.
+    #[sqlx(try_from = "i64")]
     pub(super) events: u64,
     /// The due time at which the next batch starts, or `None` if this one had room for more.
     pub(super) last_due_at: Option<String>,
@@ -192,23 +194,8 @@ pub(super) struct Batch {
     pub(super) has_passed: bool,
     /// Whether an unseen event has moved the start to over a minute ago, where a partial scan may not look.
     pub(super) is_long_overdue: bool,
+    #[sqlx(flatten)]
     pub(super) seen: Seen,
-}
-
-impl Batch {
-    fn decode(row: &PgRow) -> Result<Self, sqlx::Error> {
-        Ok(Self {
-            events: row.try_get::<i64, _>("events")?.unsigned_abs(),
-            last_due_at: row.try_get("last_due_at")?,
-            has_passed: row.try_get("has_passed")?,
-            is_long_overdue: row.try_get("is_long_overdue")?,
-            seen: Seen {
-                server: row.try_get("server")?,
-                last_id: row.try_get("last_id")?,
-                running: row.try_get("running")?,
-            },
-        })
-    }
 }
 
 /// A position among the scheduled events, which are ordered by due time and then by row ID. A batch starts after it.

@@ -26,7 +26,7 @@ pub(super) struct Unseen {
 }
 
 /// What a batch has seen.
-#[derive(Debug)]
+#[derive(Debug, sqlx::FromRow)]
 pub(super) struct Seen {
     pub(super) server: i64,
     /// The highest row ID above the floor.

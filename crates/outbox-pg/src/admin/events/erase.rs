@@ -9,7 +9,6 @@ use std::time::Duration;
 
 use serde::Serialize;
 use sqlx::{AssertSqlSafe, Connection as _, PgConnection, Postgres, Row as _, Transaction};
-use uuid::Uuid;
 
 use super::hold::{Deleted, UnawareRelay, hold_relays, or_any};
 use crate::SchemaName;
@@ -196,9 +195,8 @@ impl Operation {
         schema: &SchemaName,
         selector: &Selector,
     ) -> sqlx::Result<BTreeMap<String, u64>> {
-        let event_ids: Vec<Uuid> = selector.event_ids.iter().map(|id| id.as_uuid()).collect();
         let rows = statement::query(AssertSqlSafe(self.sql(schema)))
-            .bind(event_ids)
+            .bind(&selector.event_ids)
             .bind(&selector.aggregate_types)
             .bind(&selector.aggregate_id)
             .fetch_all(tx)

@@ -7,8 +7,7 @@ use std::collections::{BTreeSet, HashMap};
 use std::time::Duration;
 
 use outbox_core::{Pattern, Routes};
-use sqlx::postgres::PgRow;
-use sqlx::{AssertSqlSafe, Executor as _, PgConnection, Row as _};
+use sqlx::{AssertSqlSafe, Executor as _, FromRow, PgConnection};
 use tokio::time::{Instant, sleep};
 use uuid::Uuid;
 
@@ -20,7 +19,7 @@ use crate::db::statement;
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
 
 /// A relay that may keep deleted events in memory, and send them.
-#[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
+#[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, FromRow)]
 #[non_exhaustive]
 pub struct UnawareRelay {
     /// The relay's name.
@@ -133,22 +132,13 @@ pub(super) async fn hold_relays(
 }
 
 /// A row of `hold_relays.sql`.
+#[derive(FromRow)]
 struct HeldRelay {
     id: Uuid,
+    #[sqlx(flatten)]
     relay: UnawareRelay,
     renewed_at: Option<i64>,
     held_at: i64,
-}
-
-impl HeldRelay {
-    fn from_row(row: &PgRow) -> sqlx::Result<Self> {
-        Ok(Self {
-            id: row.try_get("id")?,
-            relay: UnawareRelay { name: row.try_get("name")?, route: row.try_get("route")? },
-            renewed_at: row.try_get("renewed_at")?,
-            held_at: row.try_get("held_at")?,
-        })
-    }
 }
 
 #[cfg(test)]

@@ -3,8 +3,7 @@
 use std::time::SystemTime;
 
 use outbox_core::EventId;
-use sqlx::postgres::PgRow;
-use sqlx::{AssertSqlSafe, FromRow, PgConnection, Row as _};
+use sqlx::{AssertSqlSafe, FromRow, PgConnection};
 
 use crate::SchemaName;
 use crate::admin::timestamp::system_time;
@@ -40,7 +39,7 @@ pub async fn receipt(conn: &mut PgConnection, schema: &SchemaName, event_id: Eve
         let received_at: Option<i64> =
             statement::query_scalar(AssertSqlSafe(inbox.sql(include_str!("sql/receipt.sql"))))
                 .bind(&consumers)
-                .bind(event_id.as_uuid())
+                .bind(event_id)
                 .fetch_one(&mut *conn)
                 .await?;
         if let Some(micros) = received_at {
@@ -65,13 +64,8 @@ fn consumer_names(schema: &SchemaName) -> Vec<String> {
 }
 
 /// A row of `inboxes.sql`.
+#[derive(FromRow)]
 struct InboxRow {
     schema: String,
     is_readable: bool,
-}
-
-impl FromRow<'_, PgRow> for InboxRow {
-    fn from_row(row: &PgRow) -> sqlx::Result<Self> {
-        Ok(Self { schema: row.try_get("nspname")?, is_readable: row.try_get("is_readable")? })
-    }
 }

@@ -56,7 +56,7 @@ impl Record {
             cursor: Cursor { table, partition, position: row.try_get("position")?, sort_key },
             state: State::named(row.try_get("state")?).ok_or_else(|| sqlx::Error::Decode("unknown state".into()))?,
             id,
-            event_id: EventId::from_uuid(row.try_get("event_id")?),
+            event_id: row.try_get("event_id")?,
             aggregate_type: row.try_get("aggregate_type")?,
             aggregate_id: row.try_get("aggregate_id")?,
             event_type: row.try_get("event_type")?,

@@ -1,6 +1,7 @@
 -- Called by: dead_letters::show. Returns the dead letters with event ID $1, including their payloads, newest first.
 -- Index: dead_letters_event_id. Locks: AccessShareLock.
-SELECT d.id, d.event_id, d.aggregate_type, d.aggregate_id, d.event_type, d.attempts, d.reason_kind, d.reason,
+SELECT d.id, d.event_id, d.aggregate_type, d.aggregate_id, d.event_type, greatest(d.attempts, 0) AS attempts,
+       d.reason_kind, d.reason,
        CASE WHEN isfinite(d.died_at)
             THEN greatest((extract(epoch FROM clock_timestamp() - d.died_at) * 1000000)::bigint, 0) ELSE 0 END AS since,
        d.headers::text, d.payload::text, d.payload_bytes, d.content_type,

@@ -78,4 +78,4 @@ WITH installed AS (
                       'upgrade guide describes'
     FROM cutover WHERE ignores_order
 )
-SELECT is_error, format('cut-over of %s: %s', name, text) FROM problems ORDER BY 1 DESC, 2
+SELECT is_error, format('cut-over of %s: %s', name, text) AS text FROM problems ORDER BY 1 DESC, 2

@@ -11,4 +11,6 @@ WITH kept AS (SELECT FROM {schema}.config_in_force WHERE history_until > now()),
    WHERE (SELECT count(*) FROM tried) >= 0 AND NOT EXISTS (SELECT FROM kept) AND id = $1 AND event_id = $2
   RETURNING 1
 )
-SELECT count(*), (extract(epoch FROM pg_postmaster_start_time()) * 1000000)::bigint, EXISTS (SELECT FROM kept) FROM gone
+SELECT count(*), (extract(epoch FROM pg_postmaster_start_time()) * 1000000)::bigint AS server,
+       EXISTS (SELECT FROM kept) AS needs_history
+  FROM gone

@@ -13,4 +13,6 @@ WITH handled AS MATERIALIZED (SELECT * FROM unnest($1::bigint[], $2::uuid[]) AS 
      AND id = ANY ($1) AND ((id, event_id) IN (SELECT * FROM handled)) IS TRUE
   RETURNING 1
 )
-SELECT count(*), (extract(epoch FROM pg_postmaster_start_time()) * 1000000)::bigint, EXISTS (SELECT FROM kept) FROM gone
+SELECT count(*), (extract(epoch FROM pg_postmaster_start_time()) * 1000000)::bigint AS server,
+       EXISTS (SELECT FROM kept) AS needs_history
+  FROM gone

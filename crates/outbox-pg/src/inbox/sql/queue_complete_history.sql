@@ -14,4 +14,6 @@ WITH handled AS MATERIALIZED (SELECT * FROM unnest($1::bigint[], $2::uuid[]) AS 
           attempts)
   SELECT gone.*, coalesce(attempts, 0) FROM gone LEFT JOIN tried USING (id)
 )
-SELECT count(*), (extract(epoch FROM pg_postmaster_start_time()) * 1000000)::bigint, false FROM gone
+SELECT count(*), (extract(epoch FROM pg_postmaster_start_time()) * 1000000)::bigint AS server,
+       false AS needs_history
+  FROM gone

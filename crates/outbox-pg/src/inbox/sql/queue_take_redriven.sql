@@ -16,4 +16,4 @@ WITH page AS (
   DELETE FROM {schema}.events WHERE (SELECT count(*) FROM tried) >= 0 AND id = ANY (ARRAY(SELECT id FROM page))
   RETURNING id, headers, payload_bytes
 )
-SELECT coalesce(headers::text, '{}'), coalesce(payload_bytes, '') FROM taken ORDER BY id
+SELECT coalesce(headers::text, '{}') AS headers, coalesce(payload_bytes, '') AS body FROM taken ORDER BY id

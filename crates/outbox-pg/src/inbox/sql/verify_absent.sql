@@ -6,9 +6,10 @@
 -- $7 is the creation time of each event with the nil ID. Only an entry without a fingerprint, recorded since then, can
 -- stand for such an event under that ID.
 -- Index: the inbox's primary key. Locks: AccessShareLock.
-SELECT array_agg(place - 1) FILTER (WHERE processed_at IS NULL),
+SELECT array_agg(place - 1) FILTER (WHERE processed_at IS NULL) AS absent,
        count(*) FILTER (WHERE processed_at >= timestamptz 'epoch' + $2::bigint * interval '1 microsecond'
                           AND processed_at < timestamptz 'epoch' + $3::bigint * interval '1 microsecond')
+         AS received_in_period
   FROM unnest($4::uuid[], $5::bytea[], $6::uuid[], $7::bigint[])
          WITH ORDINALITY AS n (id, fingerprint, derived_id, created_at, place),
        LATERAL (SELECT coalesce(

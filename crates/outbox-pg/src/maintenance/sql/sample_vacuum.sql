@@ -3,8 +3,9 @@
 -- events, from the statistics. The table is identified by its row type, because its name in a string literal would need
 -- a second level of quoting.
 -- Index: none; reads the functions behind the system views, whose joins are costly to plan. Locks: none.
-SELECT coalesce(max(greatest(held.age, 0)), 0)::bigint,
+SELECT coalesce(max(greatest(held.age, 0)), 0)::bigint AS oldest_xmin_age,
        pg_stat_get_dead_tuples((SELECT t.typrelid FROM pg_type AS t WHERE t.oid = pg_typeof(NULL::{schema}.events)))
+         AS dead_rows
   FROM (SELECT age(backend_xmin) AS age FROM pg_stat_get_activity(NULL)
          WHERE pid <> pg_backend_pid()
            AND (datid IS NULL OR datid = (SELECT oid FROM pg_database WHERE datname = current_database()))

@@ -6,8 +6,9 @@
 SELECT CASE WHEN key.oid IS NULL
             THEN format('CREATE UNIQUE INDEX CONCURRENTLY %I ON %I.%I (id, event_id, published_at)',
                         part.relname || suffix, n.nspname, part.relname)
-            ELSE format('DROP INDEX CONCURRENTLY %I.%I', n.nspname, key.relname) END,
+            ELSE format('DROP INDEX CONCURRENTLY %I.%I', n.nspname, key.relname) END AS statement,
        EXISTS (SELECT FROM pg_stat_progress_create_index WHERE datname = current_database() AND relid = part.oid)
+         AS is_being_built
   FROM pg_namespace AS n
   JOIN pg_class AS history ON history.relnamespace = n.oid AND history.relname = 'history'
   JOIN pg_partitioned_table AS partitioned ON partitioned.partrelid = history.oid

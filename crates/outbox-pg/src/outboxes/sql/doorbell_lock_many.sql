@@ -10,4 +10,4 @@ WITH tried AS MATERIALIZED (
      AND locktype = 'advisory' AND objsubid = 2 AND granted AND mode = 'ExclusiveLock' AND classid = 1869968482
      AND database = (SELECT oid FROM pg_database WHERE datname = current_database())
 )
-SELECT events, got, events IN (SELECT events FROM held) FROM tried
+SELECT events AS table_oid, got AS is_acquired, events IN (SELECT events FROM held) AS is_held_by_relay FROM tried

@@ -10,8 +10,7 @@ use std::fmt::Write as _;
 use std::time::Duration;
 
 use outbox_core::{StoreError, StoreErrorKind};
-use sqlx::postgres::PgRow;
-use sqlx::{Acquire as _, AssertSqlSafe, Executor as _, FromRow, PgConnection, Row as _};
+use sqlx::{Acquire as _, AssertSqlSafe, Executor as _, FromRow, PgConnection};
 
 use super::closed_on_drop::ClosedOnDrop;
 use super::sleepers::{Holder, Notification};
@@ -215,7 +214,9 @@ struct Transaction {
 }
 
 /// A row of `doorbell_lock_many.sql`.
+#[derive(FromRow)]
 struct LockAttempt {
+    #[sqlx(flatten)]
     channel: Channel,
     is_acquired: bool,
     is_held_by_relay: bool,
@@ -231,13 +232,6 @@ impl LockAttempt {
             // The attempt has failed because a producer's open transaction has the lock in shared mode.
             Holder::None
         }
-    }
-}
-
-impl FromRow<'_, PgRow> for LockAttempt {
-    fn from_row(row: &PgRow) -> sqlx::Result<Self> {
-        let channel = Channel { table_oid: row.try_get(0)? };
-        Ok(Self { channel, is_acquired: row.try_get(1)?, is_held_by_relay: row.try_get(2)? })
     }
 }
 

@@ -5,20 +5,20 @@
 //! backend crash keeps the start time but replaces all background processes.
 
 use outbox_core::unstable::LeaseState;
-use sqlx::Row as _;
-use sqlx::postgres::PgRow;
+use sqlx::FromRow;
 
 /// A lease as of one renewal, in the form "relay ID/renewal time". It no longer matches once the lease is renewed.
 pub(super) type LeaseVersion = String;
 
 /// The row of `liveness_check.sql`.
-#[derive(Debug)]
+#[derive(Debug, FromRow)]
 pub(super) struct Census {
     /// The keys of the liveness locks that are held.
     held: Vec<String>,
     /// The server's start time, in the form that markers store.
     started: String,
     /// The PIDs of the server's background processes.
+    #[sqlx(rename = "pids")]
     processes: Vec<String>,
     leases: Vec<LeaseVersion>,
     /// The [`LeaseState`] of each of those leases, as JSON.
@@ -26,16 +26,6 @@ pub(super) struct Census {
 }
 
 impl Census {
-    pub(super) fn decode(row: &PgRow) -> sqlx::Result<Self> {
-        Ok(Self {
-            held: row.try_get("held")?,
-            started: row.try_get("started")?,
-            processes: row.try_get("pids")?,
-            leases: row.try_get("leases")?,
-            states: row.try_get("states")?,
-        })
-    }
-
     /// Returns the marker of the relay with this key, if its lock is held.
     pub(super) fn marker(&self, key: i32) -> Option<String> {
         if !self.held.contains(&key.to_string()) {

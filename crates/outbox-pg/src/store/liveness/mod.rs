@@ -20,8 +20,8 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use parking_lot::Mutex;
-use sqlx::Row as _;
 use sqlx::postgres::PgRow;
+use sqlx::{FromRow as _, Row as _};
 use tokio::time::{Instant, timeout};
 
 use self::census::{Census, LeaseVersion};
@@ -164,7 +164,7 @@ impl CrashDetector {
         let mut rows = prepared::transaction(session, settings, &all_calls).await?.into_iter();
 
         let check_row = rows.next().ok_or(sqlx::Error::RowNotFound)?;
-        Ok((Census::decode(&check_row)?, rows.collect()))
+        Ok((Census::from_row(&check_row)?, rows.collect()))
     }
 
     /// Deletes the `leases`, except for those that have been renewed since the check.

@@ -7,5 +7,6 @@
 --
 -- Index: none (one row). Locks: the config_in_force row, FOR UPDATE, for the few statements until commit.
 WITH tables AS (SELECT FROM {schema}.buckets, {schema}.config_in_force, {schema}.relays)
-SELECT fingerprint, routes::text, encode(sha256(convert_to($1::text, 'UTF8')), 'hex') AS ours, paused_routes::text
+SELECT fingerprint AS active_fingerprint, routes::text AS active_routes_json,
+       encode(sha256(convert_to($1::text, 'UTF8')), 'hex') AS our_fingerprint, paused_routes::text AS pauses_json
   FROM {schema}.config_in_force FOR UPDATE

@@ -8,7 +8,6 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use postgres_protocol::escape::{escape_identifier, escape_literal};
-use sqlx::postgres::PgRow;
 use sqlx::postgres::types::Oid;
 use sqlx::{AssertSqlSafe, Connection as _, FromRow, PgConnection, Postgres, Row as _, Transaction};
 
@@ -161,17 +160,12 @@ pub(super) struct Deleted {
 }
 
 /// The records that one clean-up transaction has removed.
+#[derive(FromRow)]
 struct Taken {
     key_count: i64,
     /// The keys of the rows to delete, as a JSON array, or `None` if there are none. Keys that were recorded under an
     /// earlier `retention_key` setting are left out, because they may not be unique.
     keys: Option<String>,
-}
-
-impl FromRow<'_, PgRow> for Taken {
-    fn from_row(row: &PgRow) -> sqlx::Result<Self> {
-        Ok(Self { key_count: row.try_get(0)?, keys: row.try_get(1)? })
-    }
 }
 
 /// The unquoted parts of a source table's name.

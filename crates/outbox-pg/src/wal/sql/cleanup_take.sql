@@ -24,6 +24,6 @@ WITH oldest AS (
      AND EXISTS (TABLE permit)
   RETURNING key_count, key_columns, keys
 )
-SELECT (SELECT coalesce(sum(key_count), 0) FROM taken),
+SELECT (SELECT coalesce(sum(key_count), 0) FROM taken) AS key_count,
        (SELECT json_agg(k.key)::text FROM taken AS t, json_array_elements(t.keys) AS k (key)
-         WHERE t.key_columns @> $4 AND t.key_columns <@ $4)
+         WHERE t.key_columns @> $4 AND t.key_columns <@ $4) AS keys
