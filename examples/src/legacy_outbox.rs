@@ -31,7 +31,7 @@ pub async fn create_table(conn: &mut PgConnection) -> Result<(), OrderError> {
 pub async fn enqueue(conn: &mut PgConnection, event: &(impl Event + Serialize + Sync)) -> Result<EventId, OrderError> {
     let sql = "INSERT INTO outboxevent (aggregatetype, aggregateid, type, payload)
                VALUES ($1, $2, $3, $4::jsonb) RETURNING id";
-    let id = sqlx::query_scalar(sql)
+    let id: EventId = sqlx::query_scalar(sql)
         .bind(event.aggregate_type())
         .bind(event.aggregate_id())
         .bind(event.event_type())
@@ -40,5 +40,5 @@ pub async fn enqueue(conn: &mut PgConnection, event: &(impl Event + Serialize + 
         .await?;
 
     sqlx::query("DELETE FROM outboxevent WHERE id = $1").bind(id).execute(conn).await?;
-    Ok(EventId::from_uuid(id))
+    Ok(id)
 }

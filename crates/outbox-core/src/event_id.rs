@@ -11,8 +11,10 @@ use uuid::Uuid;
 ///
 /// This library generates version 7 UUIDs. IDs generated in SQL may be of any version.
 ///
-/// It dereferences to its [`Uuid`], so bind it in a query as `*id`.
+/// With the feature `sqlx`, which `outbox-pg` enables, sqlx binds and reads it as a `uuid`, also in an array or an
+/// `Option`. For other drivers, it dereferences to its [`Uuid`].
 #[derive(Clone, Copy, PartialEq, Eq, Hash, PartialOrd, Ord, Serialize, Deserialize)]
+#[cfg_attr(feature = "sqlx", derive(sqlx::Type), sqlx(transparent))]
 #[serde(transparent)]
 pub struct EventId(Uuid);
 

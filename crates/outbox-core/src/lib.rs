@@ -36,6 +36,7 @@
 //! | Feature | Default | Effect |
 //! |---|---|---|
 //! | `derive` | off | Provides `#[derive(Event)]` |
+//! | `sqlx` | off | Lets sqlx bind and read an [`EventId`]. `outbox-pg` enables it |
 //!
 //! # What you need
 //!

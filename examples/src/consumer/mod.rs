@@ -123,7 +123,7 @@ impl Arrivals {
     )]
     fn add_by_id(&self, id: Option<&str>) {
         match id.and_then(|id| id.parse().ok()) {
-            Some(event) => self.add(EventId::from_uuid(event)),
+            Some(event) => self.add(event),
             None => self.add_unreadable(),
         }
     }

@@ -39,9 +39,15 @@ fn rules() -> Vec<Rule> {
     let mut rules = vec![
         Rule {
             package: "outbox-core",
-            features: vec!["--all-features"],
+            features: vec!["--features", "derive"],
             forbidden: [others(""), vec!["tokio", "outbox-relay"]].concat(),
             remedy: "the core holds only types and traits: move runtime and driver code to an adapter or the relay",
+        },
+        Rule {
+            package: "outbox-core",
+            features: vec!["--all-features"],
+            forbidden: [others("outbox-pg"), vec!["outbox-pg", "outbox-relay"]].concat(),
+            remedy: "the core's only optional driver is sqlx, for `EventId`: move other code to an adapter",
         },
         Rule {
             package: "outbox-relay",
