@@ -89,14 +89,14 @@ impl<S: Send + Sync + 'static> Attempt<'_, S> {
 
         // `complete` removes the event. It also fails if the handler ignored an SQL error, after which COMMIT would
         // silently roll back.
-        let has_removed = queue.complete(&mut cx.tx, self.event).await.map_err(removal_error)?;
+        let has_removed = queue.complete(cx.tx(), self.event).await.map_err(removal_error)?;
         if !has_removed {
             // Another replica has handled the event, or an operator has discarded it.
             return Ok(Receipt::duplicate());
         }
 
         // If this commits but its response is lost, the next attempt finds the event gone, and rolls back above.
-        self.database.transactions.commit(cx.tx, tx_info).await?;
+        self.database.transactions.commit(cx.into_tx(), tx_info).await?;
         Ok(Receipt::confirmed())
     }
 }

@@ -76,7 +76,7 @@ impl<S: Send + Sync + 'static> Chain<S> {
     /// limit. Otherwise the type's next events could take the connections of other types.
     async fn wait_for_running_statement(&self, cx: &mut Context<S>) {
         // The server answers a ping only after the statement has ended.
-        drop(timeout(self.timeout, cx.tx.ping()).await);
+        drop(timeout(self.timeout, cx.db().ping()).await);
     }
 
     /// Takes the type out of groups while its calls are slow.

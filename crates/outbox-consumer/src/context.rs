@@ -6,6 +6,7 @@ use std::sync::Arc;
 use outbox_core::Envelope;
 use outbox_pg::Outbox;
 use sqlx::{PgConnection, PgTransaction};
+use tokio::sync::Mutex;
 
 use crate::outbox::HandlerOutbox;
 use crate::runs::Runs;
@@ -27,7 +28,8 @@ use crate::runs::Runs;
 /// A handler can run more than once for an event; only its transaction is exactly once. For an external call, pass the
 /// event ID as an idempotency key, or [enqueue](Self::outbox) an event. Never send `COMMIT` or `ROLLBACK`.
 pub struct Context<S = ()> {
-    pub(crate) tx: PgTransaction<'static>,
+    /// The lock lets [`Self::outbox`] take `&self`, so that the arguments of its calls can use the context too.
+    tx: Mutex<PgTransaction<'static>>,
     /// At least one.
     pub(crate) events: Vec<Envelope>,
     pub(crate) outbox: Arc<Outbox>,
@@ -39,12 +41,16 @@ pub struct Context<S = ()> {
 impl<S> Context<S> {
     pub(crate) fn new(tx: PgTransaction<'static>, event: &Envelope, outbox: &Arc<Outbox>, state: &Arc<S>) -> Self {
         Self {
-            tx,
+            tx: Mutex::new(tx),
             events: vec![event.clone()],
             outbox: Arc::clone(outbox),
             state: Arc::clone(state),
             runs: Runs::default(),
         }
+    }
+
+    pub(crate) fn into_tx(self) -> PgTransaction<'static> {
+        self.tx.into_inner()
     }
 
     /// Returns the event's ID, names, headers, creation time and undecoded payload. In a batch handler, it is the first
@@ -69,28 +75,36 @@ impl<S> Context<S> {
 
     /// Returns the transaction's connection, for `execute` and `fetch`.
     pub fn db(&mut self) -> &mut PgConnection {
-        &mut self.tx
+        self.tx.get_mut()
     }
 
     /// Returns the transaction, for savepoints and for [`Outbox::in_transaction`].
-    pub const fn tx(&mut self) -> &mut PgTransaction<'static> {
-        &mut self.tx
+    pub fn tx(&mut self) -> &mut PgTransaction<'static> {
+        self.tx.get_mut()
     }
 
     /// Returns the value that was passed to [`Consumer::builder_with_state`](crate::Consumer::builder_with_state).
+    ///
+    /// The result does not borrow the context, so it can be used together with [`db`](Self::db):
+    ///
+    /// ```
+    /// # use outbox_consumer::{Context, HandlerResult};
+    /// # struct Shop { currency: String }
+    /// # async fn charge(_: &mut sqlx::PgConnection, _: &str) -> HandlerResult { Ok(()) }
+    /// # async fn bill(cx: &mut Context<Shop>) -> HandlerResult {
+    /// let shop = cx.state();
+    /// charge(cx.db(), &shop.currency).await
+    /// # }
+    /// ```
     #[must_use]
-    pub const fn state(&self) -> &Arc<S> {
-        &self.state
-    }
-
-    /// Returns [`db`](Self::db) and [`state`](Self::state) together, for a query that borrows from the state.
-    pub fn db_and_state(&mut self) -> (&mut PgConnection, &Arc<S>) {
-        (&mut self.tx, &self.state)
+    pub fn state(&self) -> Arc<S> {
+        Arc::clone(&self.state)
     }
 
     /// Returns this service's outbox, to write, schedule or cancel events in the handler's transaction.
-    pub fn outbox(&mut self) -> HandlerOutbox<'_> {
-        HandlerOutbox { writer: self.outbox.in_transaction(&mut self.tx), causes: &self.events }
+    #[must_use]
+    pub fn outbox(&self) -> HandlerOutbox<'_> {
+        HandlerOutbox { outbox: &self.outbox, tx: &self.tx, causes: &self.events }
     }
 }
 

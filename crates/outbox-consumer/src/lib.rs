@@ -91,7 +91,7 @@ pub use outbox_core::{
 };
 pub use outbox_core::{Mapped, mapping};
 pub use outbox_pg::inbox::Inbox;
-pub use outbox_pg::{EnqueueError, Outbox, PasswordSource, PgConfig, SchemaName};
+pub use outbox_pg::{Cancellation, EnqueueError, Outbox, PasswordSource, PgConfig, SchemaName};
 pub use outbox_relay::{
     HandlerError, OnDead, PgRelay, PgRelayHealth, RouteConfig, RunError, Service, shutdown_signal, url,
 };

@@ -4,7 +4,9 @@ use std::borrow::Cow;
 use std::time::{Duration, SystemTime};
 
 use outbox_core::{AsEvent, Envelope, Event, EventId, Headers, Payload, PayloadError};
-use outbox_pg::{Cancellation, EnqueueError, EventTrace, Writer};
+use outbox_pg::{Cancellation, EnqueueError, EventTrace, Outbox};
+use sqlx::PgTransaction;
+use tokio::sync::Mutex;
 
 use crate::span::shared_header;
 
@@ -13,11 +15,14 @@ const TRACE_HEADERS: [&str; 3] = ["traceparent", "tracestate", "baggage"];
 
 /// The service's own outbox, in a handler's transaction. Created by [`Context::outbox`](crate::Context::outbox).
 ///
-/// Its methods are those of [`Writer`]. An event without its own `traceparent` continues the trace of the event that is
-/// being handled. In a batch handler, it inherits only the trace headers that all events of the slice share.
+/// Its methods are those of [`outbox_pg::Writer`]. Concurrent calls run one after the other.
+///
+/// An event without its own `traceparent` continues the trace of the event that is being handled. In a batch handler,
+/// it inherits only the trace headers that all events of the slice share.
 #[derive(Debug)]
 pub struct HandlerOutbox<'a> {
-    pub(crate) writer: Writer<'a>,
+    pub(crate) outbox: &'a Outbox,
+    pub(crate) tx: &'a Mutex<PgTransaction<'static>>,
     /// The events that are being handled, whose trace headers new events inherit.
     pub(crate) causes: &'a [Envelope],
 }
@@ -27,17 +32,19 @@ impl HandlerOutbox<'_> {
     ///
     /// # Errors
     /// Fails if the event is invalid, the outbox is not migrated or the database fails.
-    pub async fn enqueue<E: Event + ?Sized>(&mut self, event: &E) -> Result<EventId, EnqueueError> {
-        self.writer.enqueue(&Traced { event, inherited: &inherited(self.causes) }).await
+    pub async fn enqueue<E: Event + ?Sized>(&self, event: &E) -> Result<EventId, EnqueueError> {
+        let inherited = inherited(self.causes);
+        let mut tx = self.tx.lock().await;
+        self.outbox.in_transaction(&mut tx).enqueue(&Traced { event, inherited: &inherited }).await
     }
 
     /// Writes owned, borrowed or boxed events in as few statements as possible, and returns their IDs in the same
     /// order.
     ///
     /// # Errors
-    /// See [`Writer::enqueue_many`].
+    /// See [`outbox_pg::Writer::enqueue_many`].
     pub fn enqueue_many<E: AsEvent<Via>, Via>(
-        &mut self,
+        &self,
         events: impl IntoIterator<Item = E>,
     ) -> impl Future<Output = Result<Vec<EventId>, EnqueueError>> {
         // If the future held an iterator with a closure, the compiler could not prove that a handler is `Send`.
@@ -49,32 +56,39 @@ impl HandlerOutbox<'_> {
             for event in &events {
                 traced.push(Traced { event: E::as_event(event), inherited: &inherited });
             }
-            self.writer.enqueue_many::<()>(traced).await
+
+            let mut tx = self.tx.lock().await;
+            self.outbox.in_transaction(&mut tx).enqueue_many::<()>(traced).await
         }
     }
 
     /// Schedules an event for `delay` after the current database time.
     ///
     /// # Errors
-    /// See [`Writer::enqueue_in`].
-    pub async fn enqueue_in<E: Event + ?Sized>(&mut self, delay: Duration, event: &E) -> Result<EventId, EnqueueError> {
-        self.writer.enqueue_in(delay, &Traced { event, inherited: &inherited(self.causes) }).await
+    /// See [`outbox_pg::Writer::enqueue_in`].
+    pub async fn enqueue_in<E: Event + ?Sized>(&self, delay: Duration, event: &E) -> Result<EventId, EnqueueError> {
+        let inherited = inherited(self.causes);
+        let mut tx = self.tx.lock().await;
+        self.outbox.in_transaction(&mut tx).enqueue_in(delay, &Traced { event, inherited: &inherited }).await
     }
 
     /// Schedules an event for `due`.
     ///
     /// # Errors
-    /// See [`Writer::enqueue_at`].
-    pub async fn enqueue_at<E: Event + ?Sized>(&mut self, due: SystemTime, event: &E) -> Result<EventId, EnqueueError> {
-        self.writer.enqueue_at(due, &Traced { event, inherited: &inherited(self.causes) }).await
+    /// See [`outbox_pg::Writer::enqueue_at`].
+    pub async fn enqueue_at<E: Event + ?Sized>(&self, due: SystemTime, event: &E) -> Result<EventId, EnqueueError> {
+        let inherited = inherited(self.causes);
+        let mut tx = self.tx.lock().await;
+        self.outbox.in_transaction(&mut tx).enqueue_at(due, &Traced { event, inherited: &inherited }).await
     }
 
     /// Cancels a scheduled event.
     ///
     /// # Errors
-    /// See [`Writer::cancel`].
-    pub async fn cancel(&mut self, event_id: EventId) -> Result<Cancellation, EnqueueError> {
-        self.writer.cancel(event_id).await
+    /// See [`outbox_pg::Writer::cancel`].
+    pub async fn cancel(&self, event_id: EventId) -> Result<Cancellation, EnqueueError> {
+        let mut tx = self.tx.lock().await;
+        self.outbox.in_transaction(&mut tx).cancel(event_id).await
     }
 }
 

@@ -40,7 +40,7 @@ impl<'a, S: Send + Sync + 'static> GroupRunner<'a, S> {
         }
 
         // Register the open transaction as a group. The lock monitor needs the resulting ID to watch it.
-        let registration = self.queue.begin_group(&mut self.cx.tx, is_serial).await;
+        let registration = self.queue.begin_group(self.cx.tx(), is_serial).await;
         let transaction_id = match registration {
             Ok(Some(transaction_id)) => transaction_id,
             // Groups are serial and another one is running, so this one makes only its first call.
@@ -96,7 +96,7 @@ impl<'a, S: Send + Sync + 'static> GroupRunner<'a, S> {
         let events: Vec<&Envelope> = indexes.iter().map(|&index| &self.group.events[index]).collect();
 
         // Another replica or an operator may have removed events meanwhile. Their handlers' effects must not commit.
-        match self.queue.complete_all(&mut self.cx.tx, &events).await {
+        match self.queue.complete_all(self.cx.tx(), &events).await {
             Ok(0) => Ok(Handled { indexes, removal: Removal::AlreadyGone }),
             Ok(count) if count == events.len() as u64 => Ok(Handled { indexes, removal: Removal::Removed }),
             Ok(_) => Err(GroupFailure { error: "an event is no longer queued".into(), suspect_indexes: indexes }),

@@ -71,7 +71,7 @@ impl<S: Send + Sync + 'static> GroupTransaction<'_, S> {
             return Ok(handled);
         }
 
-        match self.database.transactions.commit(cx.tx, tx_info).await {
+        match self.database.transactions.commit(cx.into_tx(), tx_info).await {
             Ok(()) => Ok(handled),
             Err(error) => Err(GroupFailure { error: error.into(), suspect_indexes: handled.indexes }),
         }

@@ -60,8 +60,8 @@ async fn handlers_of_every_form_run_in_registration_order_in_one_transaction() {
 #[tokio::test(flavor = "multi_thread")]
 async fn handler_uses_its_state_in_a_query_and_schedules_an_event_in_the_same_trace() {
     async fn remind(_: Placed, cx: &mut Context<String>) -> Result<(), BillingError> {
-        let (db, state) = cx.db_and_state();
-        write(db, state).await?;
+        let state = cx.state();
+        write(cx.db(), &state).await?;
         let cancelled = cx.outbox().enqueue_in(Duration::from_secs(60), &event("cancelled", 0)).await?;
         cx.outbox().cancel(cancelled).await?;
         cx.outbox().enqueue_in(Duration::from_secs(3_600), &event("reminded", 0)).await?;

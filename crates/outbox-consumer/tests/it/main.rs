@@ -7,6 +7,7 @@ mod groups;
 mod guide;
 mod handlers;
 mod own_parts;
+mod saga;
 mod service;
 mod slow;
 mod traces;

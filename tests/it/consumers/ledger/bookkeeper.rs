@@ -288,8 +288,8 @@ fn copy_rows(from: &Database, to: &Database, table: &str) {
 }
 
 async fn handle_event(posting: Posting, cx: &mut Context<Arc<Faults>>) -> HandlerResult {
-    let (db, faults) = cx.db_and_state();
-    book(db, faults, &posting).await
+    let faults = cx.state();
+    book(cx.db(), &faults, &posting).await
 }
 
 async fn handle_refund(refund: Refund, cx: &mut Context<Arc<Faults>>) -> HandlerResult {

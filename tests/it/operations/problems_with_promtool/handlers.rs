@@ -34,7 +34,7 @@ async fn forward(broker: &MemoryPublisher) -> Result<(), PublishError> {
 }
 
 pub(super) async fn handle(_: Placed, cx: &mut Context<Arc<MemoryPublisher>>) -> HandlerResult {
-    Ok(forward(cx.state()).await?)
+    Ok(forward(&cx.state()).await?)
 }
 
 async fn respond(State(broker): State<Arc<MemoryPublisher>>, _body: Bytes) -> StatusCode {
