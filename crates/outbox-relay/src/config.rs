@@ -15,7 +15,7 @@ const DEFAULT_WINDOW: usize = 2000;
 
 /// The default window of a route with long calls. One half waits for the broker while the other is deleted, so an
 /// aggregate can send 60,000 events per second. Redis needs most of that second to append them.
-pub(crate) const LONG_CALL_WINDOW: usize = 120_000;
+const LONG_CALL_WINDOW: usize = 120_000;
 
 /// The normal duration of a long call at most: it may just miss a sync, and wait for a slow one.
 pub(crate) const LONG_CALL: Duration = Duration::from_secs(3);

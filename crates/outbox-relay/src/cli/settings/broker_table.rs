@@ -50,11 +50,12 @@ pub(super) fn read(lookup: &Lookup<'_>, scope: Scope, problems: &mut Vec<Invalid
     is_complete.then(|| Table::new(broker, scope.path(name), values))
 }
 
-/// Checks that the broker supports the destination's format, and that its publisher accepts the table.
+/// Checks that the broker supports the destination's format, and that its publisher accepts the table. Records the
+/// window that the engine chooses for that publisher.
 pub(super) fn validate(
     lookup: &Lookup<'_>,
     scope: Scope,
-    destination: &DestinationSettings,
+    destination: &mut DestinationSettings,
     problems: &mut Vec<InvalidInput>,
 ) {
     let table = &destination.broker;
@@ -70,6 +71,10 @@ pub(super) fn validate(
             if let Err(error) = destination.route.check_publisher(&*publisher) {
                 problems.push(Section::at(lookup, scope.path(table.name())).invalid_field(error));
             }
+
+            let mut route = destination.route.clone();
+            route.adapt_to(publisher.capabilities());
+            destination.window = route.window;
         }),
         Support::Custom(factory) => factory.validate(table),
         Support::Disabled => Ok(()),

@@ -100,9 +100,18 @@ fn read_destination(
 
     let consumer = scope.consumer.and_then(|index| lookup.text(&KeyPath::of_consumer(index).child("name")));
     let is_queued = name.is_some() && Section::at(lookup, scope.table()).is_on(QUEUE_KEY);
-    let destination = DestinationSettings { name, consumer, route: route.clone(), format, template, broker, is_queued };
+    let mut destination = DestinationSettings {
+        name,
+        consumer,
+        route: route.clone(),
+        format,
+        template,
+        broker,
+        is_queued,
+        window: route.window,
+    };
 
-    broker_table::validate(lookup, scope, &destination, problems);
+    broker_table::validate(lookup, scope, &mut destination, problems);
     Some(destination)
 }
 

@@ -351,6 +351,8 @@ pub(crate) struct DestinationSettings {
     pub(crate) broker: Table,
     /// Whether the destination has `queue = true`.
     pub(crate) is_queued: bool,
+    /// The route's window after the engine has adapted it to this destination's publisher.
+    window: usize,
 }
 
 impl DestinationSettings {

@@ -56,6 +56,7 @@ pub(super) fn build(
     // This is missing only if the section is invalid, which has been reported.
     let Some(admin_settings) = process.admin else { return Err(problems) };
 
+    let effective_values = show::all(lookup.values, lookup.merged, &served_outboxes);
     let relay = Section::new(lookup, "relay");
     Ok(Settings {
         database: top_level_database,
@@ -71,7 +72,7 @@ pub(super) fn build(
         log: read_log(lookup),
         traces: process.traces,
         brokers: lookup.merged.registry.brokers,
-        effective_values: show::all(lookup.values, lookup.merged),
+        effective_values,
         // These are not in the parsed values. `loading` fills them in, from the command line and the environment.
         config_flags: Vec::new(),
         trace_warnings: Vec::new(),

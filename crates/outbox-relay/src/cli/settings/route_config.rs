@@ -18,7 +18,6 @@ use super::path::{KeyPath, Scope};
 use super::raw::Raw;
 use super::resolve::ParsedEntry;
 use crate::admin::failure::problem::InvalidInput;
-use crate::config::LONG_CALL_WINDOW;
 use crate::{OnDead, Ordering, RouteConfig};
 
 /// Merges `[[route]]` over `[relay]` over the defaults, then validates the result.
@@ -56,13 +55,9 @@ pub(super) fn read(lookup: &Lookup<'_>, route: Option<Scope>, problems: &mut Vec
     config
 }
 
-/// The settings with which a route runs if no key changes them, with an empty name.
+/// The settings of a route if no key changes them, with an empty name.
 pub(super) fn defaults_of(merged: &MergedValues, route: Scope) -> RouteConfig {
-    let config = defaults(merged, Some(route), String::new());
-
-    // The engine raises the window by itself, when it sees the publisher.
-    let has_long_calls = has_only_broker(merged, Some(route), "redis") && !turns_off_wait_aof(merged, route);
-    if has_long_calls { config.with_window(LONG_CALL_WINDOW) } else { config }
+    defaults(merged, Some(route), String::new())
 }
 
 /// The settings of a route before any key is applied. They depend on its brokers.
@@ -83,18 +78,6 @@ fn defaults(merged: &MergedValues, route: Option<Scope>, name: String) -> RouteC
 fn has_only_broker(merged: &MergedValues, route: Option<Scope>, broker: &str) -> bool {
     let tables: Vec<_> = merged.broker_tables.keys().filter(|table| Some(table.scope.whole_route()) == route).collect();
     !tables.is_empty() && tables.iter().all(|table| table.name == broker)
-}
-
-/// Whether one of the route's Redis tables has `wait_aof = false`.
-fn turns_off_wait_aof(merged: &MergedValues, route: Scope) -> bool {
-    merged.values.iter().any(|(path, entry)| {
-        let is_off = match &entry.raw {
-            Raw::Boolean(is_on) => !is_on,
-            Raw::Untyped(text) | Raw::UrlOption(text) => text == "false",
-            _ => false,
-        };
-        is_off && path.key == "route.redis.wait_aof" && path.scope().map(Scope::whole_route) == Some(route)
-    })
 }
 
 /// Returns how far the webhook key `timeout` is set above its default. If the route has several webhooks, the largest

@@ -19,8 +19,8 @@ use super::keys::{Key, Kind, Place, Value};
 use super::merged::MergedValues;
 use super::path::{KeyPath, Scope};
 use super::resolve::ParsedValues;
-use super::route_config;
 use super::secret::SecretUrl;
+use super::{Outbox, route_config};
 use crate::admin::failure::problem::Origin;
 
 const HIDDEN: &str = "***";
@@ -36,8 +36,8 @@ pub(crate) struct Shown {
 
 /// Lists all keys that have a value. A `[relay]` key is also listed under each route that overrides it. Broker keys are
 /// listed only for the routes and destinations that use the broker.
-pub(crate) fn all(values: &ParsedValues, merged: &MergedValues) -> Vec<Shown> {
-    let mut listing = Listing { values, merged, lines: Vec::new() };
+pub(crate) fn all(values: &ParsedValues, merged: &MergedValues, outboxes: &[Outbox]) -> Vec<Shown> {
+    let mut listing = Listing { values, merged, outboxes, lines: Vec::new() };
 
     for key in KEYS.iter().filter(|key| !is_only_in_routes(key)) {
         listing.add_top_level(key);
@@ -58,6 +58,7 @@ struct Listing<'a> {
     values: &'a ParsedValues,
     /// Says which routes, consumers and broker tables exist.
     merged: &'a MergedValues,
+    outboxes: &'a [Outbox],
     lines: Vec<Shown>,
 }
 
@@ -168,13 +169,21 @@ impl Listing<'_> {
             return;
         }
 
-        // So may the route's broker, as Kafka does for `window`.
-        let route_config = route_config::defaults_of(self.merged, route);
+        // So may the route's broker, as Kafka and Redis do for `window`.
+        let mut route_config = route_config::defaults_of(self.merged, route);
+        route_config.window = self.window_of(route).unwrap_or(route_config.window);
         let Some(route_default) = key.default_text_in(route_config) else { return };
         let Some(relay_default) = key.default_text() else { return };
         if route_default != relay_default {
             self.add(&path, route_default, Origin::Default);
         }
+    }
+
+    /// Returns the window with which a route runs. The engine raises it only if that suits every destination.
+    fn window_of(&self, route: Scope) -> Option<usize> {
+        let mut routes = self.outboxes.iter().flat_map(|outbox| &outbox.routes);
+        let settings = routes.find(|settings| settings.scope == route)?;
+        settings.destinations.iter().map(|destination| destination.window).min()
     }
 
     /// Lists the keys of the broker table of a route or destination. A broker without keys is shown as `{}`.

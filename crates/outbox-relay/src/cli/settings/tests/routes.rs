@@ -207,6 +207,7 @@ fn kafka_route_has_larger_defaults_unless_a_key_is_set() {
     assert_eq!(keys.map(shown), [None, Some("6000"), Some("1000"), None]);
 }
 
+#[cfg(feature = "redis")]
 #[test]
 fn route_that_waits_for_syncs_has_a_larger_window_unless_one_is_set() {
     let text = format!("{DATABASE}[[route]]\n[route.redis]\nurl = 'redis://localhost'\n");
