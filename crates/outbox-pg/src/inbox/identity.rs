@@ -1,11 +1,23 @@
-//! Decides whether an event is the one that an inbox entry records. No I/O.
+//! Decides whether a received event is a duplicate, or another event with the same ID. No I/O.
 //!
-//! The first event with an ID is recorded under that ID, with a *fingerprint* of its aggregate and type. A later event
-//! with another fingerprint is recorded under its *derived ID*, which a redelivery derives again.
+//! A consumer's inbox has an `Entry` for each event ID that it has received. The ID alone would be enough if producers
+//! never reused one. If one does, for example for `order.placed` and `order.paid`, the second event must not be dropped.
+//!
+//! An entry therefore also has a fingerprint of the first event with its ID. A later event with that ID is a duplicate
+//! if it matches the fingerprint. Otherwise it is recorded under a derived ID: a hash of its ID, aggregate and type.
+//! A redelivery of that event derives the same ID, and so is recognized too.
+//!
+//! A fingerprint has four bytes of a hash for each of these values. Zeros stand for a value that is unknown.
+//!
+//! | Bytes | Value | Use |
+//! |---|---|---|
+//! | 0-11 | Aggregate type, aggregate ID, event type | The event matches if none of them is known to differ |
+//! | 12-15 | The raw message, if a mapping has built the event from it | The event also matches if this is the same |
+//! | 16-19 | The payload, or absent | Only `differs_only_in_payload` compares it |
 //!
 //! An entry without a fingerprint, as releases up to 0.1.9 write it, matches every event with its ID.
 //!
-//! Fingerprints and derived IDs are stored, so their algorithms must not change.
+//! Fingerprints and derived IDs are stored, so their algorithms must not change. `sql/verify_absent.sql` reads them too.
 
 use std::hash::Hasher as _;
 use std::time::SystemTime;
@@ -42,13 +54,14 @@ pub struct EventIdentity {
     event_type: Option<u128>,
     /// The creation time and the payload, if the ID is nil.
     content: Option<u128>,
-    /// The message from which a mapping has built the event.
+    /// The raw message, if the event was built from another producer's message by a configured mapping.
     message: Option<u128>,
-    /// The payload, for an event whose headers may have been copied from another.
+    /// The payload, if the ID comes from headers that a producer may have copied from another event.
     payload: Option<u128>,
 }
 
 impl EventIdentity {
+    /// `names` are the aggregate type, the aggregate ID and the event type. `ANY_AGGREGATE` stands for an unknown one.
     pub(super) fn new(id: EventId, names: [&str; 3], created_at: Option<SystemTime>, payload: &[u8]) -> Self {
         // With the ID as a salt, the entries of one aggregate have nothing in common.
         let [aggregate_type, aggregate_id, event_type] =
@@ -60,7 +73,7 @@ impl EventIdentity {
         Self { id, created_at, aggregate_type, aggregate_id, event_type, content, message: None, payload: None }
     }
 
-    /// Leaves out both types, for an event that can get others on another way to the consumer.
+    /// Leaves out the aggregate type and the event type, for an event whose types depend on how it was delivered.
     #[doc(hidden)]
     #[must_use]
     pub const fn without_types(mut self) -> Self {
@@ -110,14 +123,14 @@ impl EventIdentity {
         hash(parts)
     }
 
-    /// Whether the event's ID is nil. Such an event always goes by its derived ID.
+    /// Whether the event's ID is the nil UUID. Such an event is always recorded under its derived ID.
     #[doc(hidden)]
     #[must_use]
     pub const fn is_unset(&self) -> bool {
         self.content.is_some()
     }
 
-    /// Returns the ID under which the event is recorded and handled if another event has its own.
+    /// Returns the ID under which the event is recorded and handled if another event has already used its ID.
     #[doc(hidden)]
     #[must_use]
     pub fn derived_id(&self) -> EventId {
@@ -131,7 +144,8 @@ impl EventIdentity {
     #[doc(hidden)]
     #[must_use]
     pub fn is_recorded_by(&self, entry: &Entry) -> bool {
-        // A nil entry without a fingerprint stands for one unknown event, which cannot be younger than the entry.
+        // Only releases without fingerprints recorded the nil ID itself. Such an entry stands for one unknown event,
+        // which cannot have been created after the entry.
         if self.is_unset() {
             return entry.fingerprint.is_none() && self.created_at.is_some_and(|time| time <= entry.recorded_at);
         }
@@ -162,6 +176,7 @@ impl EventIdentity {
         self.id
     }
 
+    /// Returns the first 16 bytes of the fingerprint, by value.
     fn parts(&self) -> [[u8; PART_BYTES]; 4] {
         [self.aggregate_type, self.aggregate_id, self.event_type, self.message].map(|field| field.map_or(UNKNOWN, part))
     }
@@ -181,7 +196,7 @@ impl From<&Envelope> for EventIdentity {
     }
 }
 
-/// What the inbox holds for one ID.
+/// The inbox's row for one event ID.
 #[doc(hidden)]
 #[derive(Debug, Clone, PartialEq, Eq, FromRow)]
 pub struct Entry {

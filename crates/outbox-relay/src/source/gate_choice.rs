@@ -1,6 +1,13 @@
 //! Finds the source that has received a stored message, so that it is decoded again in the same way.
 //!
-//! Each of a consumer's sources has its own format and mapping, and therefore its own gate.
+//! A consumer can read several subscriptions, its sources. Each has a `Gate`, which decodes messages with that source's
+//! format and mapping. A message that cannot be decoded is stored as it arrived, and decoded again after the operator
+//! has corrected the configuration. The wrong source's mapping could then skip it, or give it the wrong aggregate.
+//!
+//! The choice has two steps:
+//!
+//! 1. The subscription and topic that were stored with the message narrow down the sources, usually to one.
+//! 2. If several remain, each tries to decode the message. All that can must get the same result.
 
 use std::sync::Arc;
 
@@ -10,10 +17,7 @@ use outbox_core::{Delivery, Undecodable};
 use super::admission::Gate;
 use super::decoder::Decoded;
 
-/// Returns the gate with which to decode a message. `gates` has at least one.
-///
-/// If several sources may have received the message, each tries to decode it. All that can must get the same result,
-/// because the wrong source's mapping could skip the message or give it the wrong aggregate.
+/// Returns the gate with which to decode a message. `gates` has one for each source, and is never empty.
 pub(super) fn choose_gate<'a>(gates: &'a [Arc<Gate>], message: &Undecodable) -> Result<&'a Gate, AmbiguousSource> {
     let possible = gates_of_possible_sources(gates, message);
     if let [only] = possible[..] {
@@ -30,7 +34,7 @@ pub(super) fn choose_gate<'a>(gates: &'a [Arc<Gate>], message: &Undecodable) -> 
     if do_all_agree { Ok(chosen.gate) } else { Err(AmbiguousSource) }
 }
 
-/// Several sources may have received a message, and they read it differently.
+/// Several sources may have received a message, and they read it differently. The message then stays undecodable.
 pub(super) struct AmbiguousSource;
 
 /// A source that can read a message.
@@ -42,8 +46,8 @@ struct Reader<'a> {
 
 /// Returns `None` if the gate's source cannot read the message.
 fn try_to_read<'a>(gate: &'a Gate, message: &Undecodable) -> Option<Reader<'a>> {
-    // A decoder can take a missing aggregate type from the consumer's handlers. Those are the same for all sources, so
-    // the comparison does without them.
+    // If a message names no aggregate type, a decoder can look up the one that the consumer's handlers declare for its
+    // event type. That lookup is the same for all sources, so the comparison does without it.
     let no_aggregate_types = |_event_type: &str| Vec::new();
 
     match gate.decoder.decode(Delivery::Undecodable(message.clone()), &no_aggregate_types) {
