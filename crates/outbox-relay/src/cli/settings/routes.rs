@@ -60,7 +60,10 @@ pub(super) fn require(lookup: &Lookup<'_>, consumer: Option<usize>, problems: &m
     // events.
     let problem = lookup.missing(&path, "a `[[route]]` with a table `[route.stdout]`");
     let example = problem.remedy.as_deref().unwrap_or_default();
-    let remedy = format!("{example}; to inspect an outbox without publishing, run `outbox-relay console`");
+    let remedy = format!(
+        "{example}; for a Rust service, set OUTBOX__ROUTE__0__NAME and OUTBOX__ROUTE__0__URL to its route's; to \
+         inspect an outbox without publishing, run `outbox-relay console`"
+    );
     problems.push(problem.remedy(remedy));
 }
 

@@ -76,8 +76,9 @@ codes! {
          continue. `outbox-relay dead-letters list --kind undecodable` lists the others, and \
          `outbox-relay dead-letters redrive --kind undecodable` decodes them again.";
     MessagesLost = "messages_lost", Error, "Received messages have a gap",
-        "`outbox-relay inbox verify --since 24h` finds the missing events, and prints the command that sends them \
-         again; add --producer FILE if another service publishes them. Raise the broker's retention. Then run \
+        "If the producer keeps a history, `outbox-relay inbox verify --since 24h` finds the missing events, and prints \
+         the command that sends them again; add --producer FILE if another service publishes them. Otherwise compare \
+         the producer's data with the consumer's. Raise the broker's retention. Then run \
          `outbox-relay gaps acknowledge`.";
     QueueStuck = "queue_stuck", Error, "A former queue cannot be delivered",
         "Fix the cause, or restore the destination with `queue = true`. Discard the queue's events only if they are \
@@ -123,8 +124,9 @@ codes! {
         "Raise the route's `max_bytes`, and run `outbox-relay provision --grow`. While it is full, events wait in the \
          outbox.";
     PossibleGap = "possible_gap", Warning, "Received messages may have a gap",
-        "`outbox-relay inbox verify --since 24h` finds any missing events, and prints the command that sends them \
-         again; add --producer FILE if another service publishes them. Then run `outbox-relay gaps acknowledge`.";
+        "If the producer keeps a history, `outbox-relay inbox verify --since 24h` finds any missing events, and prints \
+         the command that sends them again; add --producer FILE if another service publishes them. Otherwise compare \
+         the producer's data with the consumer's. Then run `outbox-relay gaps acknowledge`.";
     PositionsUntracked = "positions_untracked", Warning, "A source's position is not tracked",
         "Fix the cause. Until then, events that a database failover loses or that the broker deletes can go unnoticed.";
     QueueDraining = "queue_draining", Warning, "A former queue is being emptied",

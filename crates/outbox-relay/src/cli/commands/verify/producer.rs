@@ -56,7 +56,9 @@ impl<'a> Producer<'a> {
         // Relays report whether they keep a history. If none has reported, this configuration decides.
         let keeps_history = routing.reported_history().unwrap_or(self.outbox.history.is_some());
         if !keeps_history {
-            return Ok(Some("the producer keeps no history; set `history.keep`".to_owned()));
+            let problem = "the producer keeps no history, so compare its data with the consumer's instead; for the \
+                           next time, set `history.keep`, or call `with_history` in a Rust service";
+            return Ok(Some(problem.to_owned()));
         }
 
         let schema = self.outbox.schema();

@@ -97,7 +97,7 @@ fn invalid_route_and_broker_tables_are_reported() {
     check(
         "",
         &[
-            "route: is missing; for example a `[[route]]` with a table `[route.stdout]`; to inspect an outbox without publishing, run `outbox-relay console`",
+            "route: is missing; for example a `[[route]]` with a table `[route.stdout]`; for a Rust service, set OUTBOX__ROUTE__0__NAME and OUTBOX__ROUTE__0__URL to its route's; to inspect an outbox without publishing, run `outbox-relay console`",
         ],
     );
     check("[[route]]", &["route[0]: names no broker; add one of the tables `[route.stdout]` and `[route.rabbitmq]`"]);
@@ -105,7 +105,7 @@ fn invalid_route_and_broker_tables_are_reported() {
         "[route.stdout]",
         &[
             "route (outbox.toml:3): is a list; write `[[route]]`",
-            "route: is missing; for example a `[[route]]` with a table `[route.stdout]`; to inspect an outbox without publishing, run `outbox-relay console`",
+            "route: is missing; for example a `[[route]]` with a table `[route.stdout]`; for a Rust service, set OUTBOX__ROUTE__0__NAME and OUTBOX__ROUTE__0__URL to its route's; to inspect an outbox without publishing, run `outbox-relay console`",
         ],
     );
     check(
