@@ -210,7 +210,7 @@ async fn commit(
     Outbox::default().enqueue_many(&mut tx, &events).await.unwrap();
     if invalid_by_sql {
         let sql = "UPDATE outbox.events SET headers = '[\"part\"]' WHERE event_id = $1";
-        let updated = sqlx::query(sql).bind(bad.as_uuid()).execute(&mut *tx).await.unwrap();
+        let updated = sqlx::query(sql).bind(bad).execute(&mut *tx).await.unwrap();
         assert_eq!(updated.rows_affected(), 1);
     }
     tx.commit().await.unwrap();

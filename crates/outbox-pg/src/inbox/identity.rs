@@ -1,7 +1,7 @@
 //! Decides whether a received event is a duplicate, or another event with the same ID. No I/O.
 //!
 //! A consumer's inbox has an `Entry` for each event ID that it has received. The ID alone would be enough if producers
-//! never reused one. If one does, for example for `order.placed` and `order.paid`, the second event must not be dropped.
+//! never reused one. If one does, for example for `order.placed` and `order.paid`, both events must be handled.
 //!
 //! An entry therefore also has a fingerprint of the first event with its ID. A later event with that ID is a duplicate
 //! if it matches the fingerprint. Otherwise it is recorded under a derived ID: a hash of its ID, aggregate and type.
@@ -17,7 +17,7 @@
 //!
 //! An entry without a fingerprint, as releases up to 0.1.9 write it, matches every event with its ID.
 //!
-//! Fingerprints and derived IDs are stored, so their algorithms must not change. `sql/verify_absent.sql` reads them too.
+//! Fingerprints and derived IDs are stored, so their algorithms must not change. `verify_absent.sql` reads them too.
 
 use std::hash::Hasher as _;
 use std::time::SystemTime;
@@ -176,7 +176,7 @@ impl EventIdentity {
         self.id
     }
 
-    /// Returns the first 16 bytes of the fingerprint, by value.
+    /// Returns the first four parts of the fingerprint.
     fn parts(&self) -> [[u8; PART_BYTES]; 4] {
         [self.aggregate_type, self.aggregate_id, self.event_type, self.message].map(|field| field.map_or(UNKNOWN, part))
     }

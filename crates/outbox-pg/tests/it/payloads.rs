@@ -61,7 +61,7 @@ async fn binary_payload_is_stored_unchanged() {
         let event = NewEvent::new("a", "b", "c", Payload::bytes(data.clone(), "application/x-protobuf"));
         let id = committed!(&mut conn, |tx| Outbox::default().enqueue(tx, &event)).await.unwrap();
         let stored: Vec<u8> = sqlx::query_scalar("SELECT payload_bytes FROM outbox.events WHERE event_id = $1")
-            .bind(id.as_uuid())
+            .bind(id)
             .fetch_one(&mut conn)
             .await
             .unwrap();
