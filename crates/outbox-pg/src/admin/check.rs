@@ -5,7 +5,7 @@
 use std::cmp::Reverse;
 use std::fmt;
 
-use sqlx::{Connection as _, FromRow, PgConnection, Row as _};
+use sqlx::{Connection as _, FromRow, PgConnection};
 
 #[doc(hidden)]
 pub use super::table_locks::lasting_locks;
@@ -26,7 +26,7 @@ pub async fn facts(conn: &mut PgConnection, schema: &SchemaName) -> Result<Facts
     let mut tx = session::begin_query(conn).await?;
     let conn = &mut *tx;
 
-    let server = ServerFacts::read(conn).await?;
+    let server: ServerFacts = statement::query_as(include_str!("sql/check_server.sql")).fetch_one(&mut *conn).await?;
     let table = TableFacts::read(conn, schema).await?;
     let missing_privileges = MissingPrivilegeRow::read_all(conn, schema).await?;
 
@@ -426,8 +426,10 @@ impl fmt::Display for Finding {
     }
 }
 
-/// The server's version and settings, and the session's role and database.
+/// The row of `check_server.sql`: the server's version and settings, and the session's role and database.
+#[derive(FromRow)]
 struct ServerFacts {
+    #[sqlx(try_from = "i32")]
     major_version: u32,
     in_recovery: bool,
     read_only: bool,
@@ -439,26 +441,8 @@ struct ServerFacts {
     database: String,
 }
 
-impl ServerFacts {
-    async fn read(conn: &mut PgConnection) -> Result<Self, sqlx::Error> {
-        let row = statement::query(include_str!("sql/check_server.sql")).fetch_one(conn).await?;
-        let version: i32 = row.try_get("version")?;
-
-        Ok(Self {
-            major_version: u32::try_from(version / 10_000).unwrap_or(0),
-            in_recovery: row.try_get("in_recovery")?,
-            read_only: row.try_get("read_only")?,
-            synchronous_commit: row.try_get("synchronous_commit")?,
-            encoding: row.try_get("encoding")?,
-            fsync: row.try_get("fsync")?,
-            max_prepared_transactions: row.try_get("max_prepared_transactions")?,
-            role: row.try_get("role")?,
-            database: row.try_get("database")?,
-        })
-    }
-}
-
 /// A row of `check_rights.sql`.
+#[derive(FromRow)]
 struct MissingPrivilegeRow {
     privilege: String,
     /// `SCHEMA`, `TABLE` or `SEQUENCE`.
@@ -469,9 +453,7 @@ struct MissingPrivilegeRow {
 
 impl MissingPrivilegeRow {
     async fn read_all(conn: &mut PgConnection, schema: &SchemaName) -> Result<Vec<Self>, sqlx::Error> {
-        let query = statement::query_as(include_str!("sql/check_rights.sql")).bind(schema.as_str());
-        let rows: Vec<(String, String, Option<String>)> = query.fetch_all(conn).await?;
-        Ok(rows.into_iter().map(|(privilege, kind, relation)| Self { privilege, kind, relation }).collect())
+        statement::query_as(include_str!("sql/check_rights.sql")).bind(schema.as_str()).fetch_all(conn).await
     }
 
     /// Whether the lack of this privilege keeps the role from reading the table `_sqlx_migrations`.

@@ -10,7 +10,7 @@ use sqlx::{AssertSqlSafe, Connection as _, Executor as _, PgConnection, Postgres
 use crate::SchemaName;
 pub use crate::admin::selector::{RouteScope, Selector};
 use crate::admin::timestamp::duration;
-pub(crate) use crate::admin::timestamp::{micros, system_time};
+pub(crate) use crate::admin::timestamp::{Micros, micros, system_time};
 use crate::db::error::QueryError;
 use crate::db::lock_wait::LockWait;
 use crate::db::session::{self, Begin};

@@ -25,7 +25,7 @@ pub(super) fn duration(micros: i64) -> Duration {
 /// A column of microseconds. With `#[sqlx(try_from = "Micros")]`, a derived `FromRow` reads it as a time or a duration.
 #[derive(sqlx::Type)]
 #[sqlx(transparent)]
-pub(super) struct Micros(i64);
+pub(crate) struct Micros(i64);
 
 impl From<Micros> for SystemTime {
     fn from(micros: Micros) -> Self {
@@ -39,10 +39,16 @@ impl From<Micros> for Duration {
     }
 }
 
-/// Like [`Micros`], for a duration that can be NULL.
+/// Like [`Micros`], for a column that can be NULL.
 #[derive(sqlx::Type)]
 #[sqlx(transparent, no_pg_array)]
 pub(super) struct OptionalMicros(Option<i64>);
+
+impl From<OptionalMicros> for Option<SystemTime> {
+    fn from(micros: OptionalMicros) -> Self {
+        micros.0.map(system_time)
+    }
+}
 
 impl From<OptionalMicros> for Option<Duration> {
     fn from(micros: OptionalMicros) -> Self {

@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use futures_util::future::BoxFuture;
-use sqlx::{Connection as _, Executor as _, PgConnection, Row as _};
+use sqlx::{Connection as _, Executor as _, FromRow, PgConnection};
 use tokio::time::timeout;
 
 use crate::db::connect::Connector;
@@ -15,7 +15,7 @@ pub(super) const IDENTIFY_TIMEOUT: Duration = Duration::from_secs(10);
 pub(crate) type StartTime = i64;
 
 /// Identifies a database during one run of its server.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Hash, FromRow)]
 pub(crate) struct ServerId {
     pub(super) started: StartTime,
     /// The database's OID.
@@ -23,8 +23,9 @@ pub(crate) struct ServerId {
 }
 
 /// The server at the other end of a connection.
-#[derive(Debug, Clone, Copy)]
+#[derive(Debug, Clone, Copy, FromRow)]
 pub(crate) struct Peer {
+    #[sqlx(flatten)]
     pub(crate) id: ServerId,
     /// The server is in recovery.
     pub(crate) is_replica: bool,
@@ -35,12 +36,7 @@ pub(crate) struct Peer {
 /// Asks the server which one it is.
 pub(crate) async fn identify(connection: &mut PgConnection) -> Result<Peer, sqlx::Error> {
     let row = connection.fetch_one(sqlx::raw_sql(include_str!("sql/identify.sql"))).await?;
-
-    Ok(Peer {
-        is_replica: row.try_get(0)?,
-        is_read_only: row.try_get(1)?,
-        id: ServerId { started: row.try_get(2)?, database: row.try_get(3)? },
-    })
+    Peer::from_row(&row)
 }
 
 /// Returns the primary to which new connections lead now, or `None` if the server is unreachable or a replica.

@@ -11,6 +11,7 @@ use super::publications::Publication;
 use super::row::column;
 use super::{Inbox, MIN_RETENTION};
 use crate::SchemaName;
+use crate::admin::events::InboxRow;
 use crate::admin::operator::{begin_read_only, micros, system_time};
 use crate::db::error::QueryError;
 use crate::db::{session, sqlstate, statement};
@@ -148,13 +149,6 @@ pub struct Lookup {
     pub absent: HashSet<usize>,
     /// How many of the others the consumer received in the period.
     pub received_in_period: u64,
-}
-
-/// A row of `inboxes.sql`.
-#[derive(FromRow)]
-struct InboxRow {
-    schema: String,
-    is_readable: bool,
 }
 
 /// The row of `verify_absent.sql`.

@@ -12,7 +12,7 @@ use std::time::{Duration, SystemTime};
 
 use outbox_core::{Backoff, ConfigError, StoreErrorKind};
 use parking_lot::Mutex;
-use sqlx::{AssertSqlSafe, Connection as _, Executor as _, PgConnection, Row as _};
+use sqlx::{AssertSqlSafe, Connection as _, Executor as _, FromRow, PgConnection, Row as _};
 use tokio::time::{Instant, sleep, timeout};
 
 use crate::admin::dead_letters;
@@ -505,18 +505,11 @@ async fn purge_batch(
     // PostgreSQL page numbers are 32-bit.
     let page = page.clamp(0, u32::MAX.into());
 
-    let row = statement::query(AssertSqlSafe(schema.sql(include_str!("sql/history_purge.sql"))))
+    statement::query_as(AssertSqlSafe(schema.sql(include_str!("sql/history_purge.sql"))))
         .bind(micros(before))
         .bind(page)
         .fetch_one(conn)
-        .await?;
-
-    // A count is never negative, so `unsigned_abs` only changes its type.
-    Ok(Purged {
-        partition: row.try_get("partition")?,
-        events: row.try_get::<i64, _>("events")?.unsigned_abs(),
-        next: row.try_get("next")?,
-    })
+        .await
 }
 
 /// Deletes one batch of history published before `before`, starting at `page` (initially 0). A partition that spans the
@@ -545,12 +538,13 @@ pub async fn purge(
 }
 
 /// The result of one [`purge`] step.
-#[derive(Debug, Clone, PartialEq, Eq)]
+#[derive(Debug, Clone, PartialEq, Eq, FromRow)]
 #[non_exhaustive]
 pub struct Purged {
     /// The name of the dropped partition, if any.
     pub partition: Option<String>,
     /// The number of events deleted, estimated above [`COUNT_LIMIT`].
+    #[sqlx(try_from = "i64")]
     pub events: u64,
     /// The `page` argument for the next call to `purge`, or `None` if the purge is complete.
     pub next: Option<i64>,

@@ -10,12 +10,12 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use outbox_core::ConfigError;
-use sqlx::postgres::PgRow;
-use sqlx::{AssertSqlSafe, Connection as _, FromRow, PgConnection, Row as _};
+use sqlx::{AssertSqlSafe, Connection as _, FromRow, PgConnection};
 use tokio::sync::watch;
 use tokio::time::{Instant, MissedTickBehavior, interval, timeout};
 
 use crate::admin::check;
+use crate::admin::operator::Micros;
 use crate::admin::routes::{self, Routing};
 use crate::admin::status::{self, Count, Pending};
 use crate::db::cache::Connections;
@@ -390,11 +390,6 @@ async fn read_vacuum(conn: &mut PgConnection, schema: &SchemaName) -> sqlx::Resu
     session::fetch_one(conn, query).await
 }
 
-/// Clamps a negative value to zero.
-fn unsigned(number: i64) -> u64 {
-    u64::try_from(number).unwrap_or(0)
-}
-
 /// Whether this role can read the capture position. Roles set up before the capture migration cannot, which is not an
 /// error. This reads only the catalogs, and has no savepoint.
 #[cfg(feature = "wal")]
@@ -403,19 +398,13 @@ async fn may_read_capture(conn: &mut PgConnection, schema: &SchemaName) -> Resul
 }
 
 /// An open transaction that writes to `events`.
+#[derive(FromRow)]
 struct Writer {
     /// Its virtual transaction ID.
     transaction: String,
     /// Zero if this role cannot inspect its session.
+    #[sqlx(try_from = "Micros")]
     reported_age: Duration,
-}
-
-impl FromRow<'_, PgRow> for Writer {
-    fn from_row(row: &PgRow) -> sqlx::Result<Self> {
-        let transaction = row.try_get(0)?;
-        let micros: Option<i64> = row.try_get(1)?;
-        Ok(Self { transaction, reported_age: Duration::from_micros(micros.map_or(0, unsigned)) })
-    }
 }
 
 async fn list_writers(conn: &mut PgConnection, schema: &SchemaName) -> Result<Vec<Writer>, sqlx::Error> {

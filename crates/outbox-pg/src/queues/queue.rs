@@ -8,7 +8,7 @@
 use std::time::{Duration, SystemTime};
 
 use outbox_core::ConfigError;
-use sqlx::{AssertSqlSafe, Executor as _, PgConnection, Row as _};
+use sqlx::{AssertSqlSafe, Executor as _, FromRow, PgConnection};
 
 use super::record::Record;
 use crate::admin::operator::system_time;
@@ -126,15 +126,10 @@ impl Queue {
             return Ok(Contents::default());
         }
 
-        let row = statement::query(AssertSqlSafe(self.sql(include_str!("sql/contents.sql"))))
+        statement::query_as(AssertSqlSafe(self.sql(include_str!("sql/contents.sql"))))
             .bind(COUNT_LIMIT.cast_signed())
             .fetch_one(tx)
-            .await?;
-
-        // Counts are never negative, so `unsigned_abs` only changes their type.
-        let events: i64 = row.try_get(0)?;
-        let dead_letters: i64 = row.try_get(1)?;
-        Ok(Contents { events: events.unsigned_abs(), dead_letters: dead_letters.unsigned_abs() })
+            .await
     }
 
     /// Compares the age of the queue's first event with `max_age`. Fails if the queue's schema has been dropped.
@@ -203,12 +198,14 @@ impl Queue {
 }
 
 /// What a queue holds. Each count stops at [`COUNT_LIMIT`].
-#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, FromRow)]
 #[non_exhaustive]
 pub struct Contents {
     /// The undelivered events.
+    #[sqlx(try_from = "i64")]
     pub events: u64,
     /// The dead letters.
+    #[sqlx(try_from = "i64")]
     pub dead_letters: u64,
 }
 

@@ -12,14 +12,14 @@ use std::time::SystemTime;
 
 use outbox_core::EventId;
 use sqlx::error::BoxDynError;
-use sqlx::postgres::{PgArguments, PgRow};
-use sqlx::{Arguments as _, AssertSqlSafe, FromRow, PgConnection, Row as _};
+use sqlx::postgres::PgArguments;
+use sqlx::{Arguments as _, AssertSqlSafe, FromRow, PgConnection};
 
 use super::cursor::{Cursor, NO_PARTITION, SortKey, Table};
 use super::record::{Content, Record, State};
 use crate::SchemaName;
 use crate::admin::operator::Selector;
-use crate::admin::timestamp::system_time;
+use crate::admin::timestamp::OptionalMicros;
 use crate::db::schema::filled;
 use crate::db::statement;
 
@@ -260,11 +260,15 @@ fn partitions_from(cursor: Cursor, partitions: &[Partition]) -> &[Partition] {
 }
 
 /// A partition of the history, from `partitions.sql`. The default partition has no time bounds.
+#[derive(FromRow)]
 struct Partition {
+    #[sqlx(try_from = "i64")]
     oid: u32,
     /// Its size in disk blocks.
     blocks: i64,
+    #[sqlx(try_from = "OptionalMicros")]
     begins: Option<SystemTime>,
+    #[sqlx(try_from = "OptionalMicros")]
     ends: Option<SystemTime>,
 }
 
@@ -282,18 +286,6 @@ impl Partition {
             (Some(since), Some(before)) if since >= before => None,
             _ => Some(Selector { since, before, ..selector.clone() }),
         }
-    }
-}
-
-impl FromRow<'_, PgRow> for Partition {
-    fn from_row(row: &PgRow) -> Result<Self, sqlx::Error> {
-        Ok(Self {
-            // The query has cast the OID to a `bigint`, so it always fits.
-            oid: u32::try_from(row.try_get::<i64, _>("oid")?).unwrap_or_default(),
-            blocks: row.try_get("blocks")?,
-            begins: row.try_get::<Option<i64>, _>("begins")?.map(system_time),
-            ends: row.try_get::<Option<i64>, _>("ends")?.map(system_time),
-        })
     }
 }
 

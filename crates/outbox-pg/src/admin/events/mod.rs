@@ -23,6 +23,7 @@ use self::cursor::{NO_PARTITION, Table};
 #[doc(hidden)]
 pub use self::erase::{Copies, count_copies, erase};
 pub use self::hold::UnawareRelay;
+pub(crate) use self::receipt::InboxRow;
 #[doc(hidden)]
 pub use self::receipt::{Receipt, receipt};
 pub use self::record::{Content, Record, State};

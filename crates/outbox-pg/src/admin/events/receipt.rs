@@ -65,7 +65,7 @@ fn consumer_names(schema: &SchemaName) -> Vec<String> {
 
 /// A row of `inboxes.sql`.
 #[derive(FromRow)]
-struct InboxRow {
-    schema: String,
-    is_readable: bool,
+pub(crate) struct InboxRow {
+    pub(crate) schema: String,
+    pub(crate) is_readable: bool,
 }

@@ -3,8 +3,8 @@
 use std::time::SystemTime;
 
 use outbox_core::EventId;
-use sqlx::Row as _;
 use sqlx::postgres::PgRow;
+use sqlx::{FromRow, Row as _};
 
 use super::cursor::{Cursor, SortKey, Table};
 use crate::admin::timestamp::system_time;
@@ -125,7 +125,7 @@ impl State {
 }
 
 /// The headers and payload of an event.
-#[derive(Debug, Clone, PartialEq, Eq)]
+#[derive(Debug, Clone, PartialEq, Eq, FromRow)]
 #[non_exhaustive]
 pub struct Content {
     /// The headers as stored.
@@ -137,23 +137,10 @@ pub struct Content {
     /// The content type, if the producer set one.
     pub content_type: Option<String>,
     /// The size of the whole payload in bytes.
+    #[sqlx(try_from = "i32")]
     pub size: u32,
     /// Whether the headers or the payload were truncated.
     pub truncated: bool,
-}
-
-impl Content {
-    /// Decodes the row of `content.sql`.
-    pub(super) fn from_row(row: &PgRow) -> Result<Self, sqlx::Error> {
-        Ok(Self {
-            headers: row.try_get("headers")?,
-            payload: row.try_get("payload")?,
-            payload_bytes: row.try_get("payload_bytes")?,
-            content_type: row.try_get("content_type")?,
-            size: row.try_get::<i32, _>("size")?.unsigned_abs(),
-            truncated: row.try_get("truncated")?,
-        })
-    }
 }
 
 fn optional_time(row: &PgRow, column: &str) -> Result<Option<SystemTime>, sqlx::Error> {

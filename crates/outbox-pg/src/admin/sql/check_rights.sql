@@ -19,7 +19,7 @@ WITH needed (object, rights) AS (VALUES
      AND c.relnamespace = (SELECT oid FROM pg_namespace WHERE nspname = $1),
    LATERAL unnest(string_to_array(needed.rights, ' ')) AS right_name
 )
-SELECT 'USAGE', 'SCHEMA', NULL
+SELECT 'USAGE' AS privilege, 'SCHEMA' AS kind, NULL AS relation
   FROM pg_namespace WHERE nspname = $1 AND NOT has_schema_privilege(oid, 'USAGE')
 UNION ALL
 SELECT right_name, CASE relkind WHEN 'S' THEN 'SEQUENCE' ELSE 'TABLE' END, object

@@ -2,8 +2,9 @@
 -- The age of another role's session is visible only with pg_read_all_stats. The table is identified by its row type,
 -- because its name in a string literal would need a second level of quoting.
 -- Index: none; reads system functions, like sample_vacuum.sql. Locks: none.
-SELECT l.virtualtransaction::text,
+SELECT l.virtualtransaction::text AS transaction,
        greatest(extract(epoch FROM clock_timestamp() - coalesce(a.xact_start, p.prepared)) * 1000000, 0)::bigint
+         AS reported_age
   FROM pg_locks AS l
   LEFT JOIN pg_stat_get_activity(NULL) AS a ON a.pid = l.pid
   LEFT JOIN pg_prepared_xact() AS p
