@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use uuid::Uuid;
 
-use crate::{Buckets, Routes, Selection};
+use crate::{Buckets, Peers, Selection};
 
 /// A relay's lease on buckets of a route. No other relay claims their events until the lease expires.
 ///
@@ -28,6 +28,8 @@ pub struct Ownership {
     /// [`Store::forget_deaths`](crate::Store::forget_deaths). Releasing individual buckets preserves them for the next
     /// owner.
     pub deaths: BTreeMap<u16, u32>,
+    /// Whether the route was paused when the relay joined it. Each [`Renewal`] says whether it is paused now.
+    pub is_paused: bool,
 }
 
 impl Ownership {
@@ -52,6 +54,7 @@ impl Ownership {
             lease: self.lease,
             tokens: entries_of(buckets, &self.tokens),
             deaths: entries_of(buckets, &self.deaths),
+            is_paused: self.is_paused,
         }
     }
 }
@@ -64,17 +67,14 @@ pub enum Acquisition {
     Owned(Ownership),
     /// The relay is not a member, for example because another relay detected that its lease had expired.
     Lost,
-    /// Relays with different routes are active. They may publish the same events, so this relay can own no route until
-    /// all of them stop.
-    OtherRoutes {
-        /// The active routes, or `None` if a newer version wrote them in an unreadable form.
-        in_force: Option<Routes>,
-    },
-    /// The route's active relays send it to another [address](crate::Publisher::address), so this relay must wait until
-    /// all of them stop.
-    OtherDestination {
-        /// Names both addresses, for operators.
+    /// The active relays have different routes, or send this route to another [address](crate::Publisher::address).
+    /// They may publish the same events, so this relay must wait until all of them stop.
+    Standby {
+        /// How this relay differs from them, for operators. [`Routes::difference`](crate::Routes::difference) describes
+        /// different routes.
         difference: String,
+        /// Whether the route is paused.
+        is_paused: bool,
     },
 }
 
@@ -84,17 +84,25 @@ impl Acquisition {
     pub fn owned(self) -> Option<Ownership> {
         match self {
             Self::Owned(ownership) if !ownership.tokens.is_empty() => Some(ownership),
-            Self::Owned(_) | Self::Lost | Self::OtherRoutes { .. } | Self::OtherDestination { .. } => None,
+            Self::Owned(_) | Self::Lost | Self::Standby { .. } => None,
         }
     }
 }
 
 /// The result of a lease renewal.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+#[derive(Debug, Clone, PartialEq, Eq)]
 #[must_use]
 pub enum Renewal {
     /// The lease was extended.
-    Held(Standing),
+    Held {
+        /// The relay's share of the buckets.
+        standing: Standing,
+        /// Whether the route is paused. A relay keeps the lease of a paused route, but publishes nothing.
+        is_paused: bool,
+        /// What the other relays have reported. A relay with a [fault](crate::RouteReport::fault) decides from this
+        /// whether to leave its buckets to them. One without a fault reads only [`Peers::any_fails`].
+        peers: Peers,
+    },
     /// The lease was lost and can never be renewed again.
     Lost,
 }
@@ -102,8 +110,8 @@ pub enum Renewal {
 impl Renewal {
     /// Whether the lease is extended.
     #[must_use]
-    pub const fn is_held(self) -> bool {
-        matches!(self, Self::Held(_))
+    pub const fn is_held(&self) -> bool {
+        matches!(self, Self::Held { .. })
     }
 }
 

@@ -23,6 +23,9 @@ pub struct RouteReport {
     /// as soon as the relay joins.
     #[serde(skip)]
     pub address: Option<String>,
+    /// Whether the store's latest response said that the route is paused. It is not part of the JSON.
+    #[serde(skip)]
+    pub is_paused: bool,
     /// Whether the route publishes each aggregate's events in order.
     pub is_ordered: bool,
     /// Whether published events are kept in the history table. The store sets this field, not the relay.

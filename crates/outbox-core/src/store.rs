@@ -13,8 +13,8 @@ use std::time::Duration;
 use async_trait::async_trait;
 
 use crate::{
-    Acquisition, Buckets, Condition, EventId, Lane, Ownership, Peers, Renewal, Retrying, RouteReport, Routes,
-    Selection, StoreError,
+    Acquisition, Buckets, Condition, EventId, Lane, Ownership, Renewal, Retrying, RouteReport, Routes, Selection,
+    StoreError,
 };
 
 /// The outbox of one database.
@@ -30,14 +30,13 @@ use crate::{
 /// - All delays are added to the database's clock and never compared with the caller's.
 /// - Every call is bounded in time.
 ///
-/// # What a renewal carries
-/// Three optional methods do no I/O, and exchange their data through [`renew`](Self::renew). It writes what
-/// [`set_report`](Self::set_report) was given, and reads what [`is_paused`](Self::is_paused) and [`peers`](Self::peers)
-/// return.
+/// # Reports
+/// A relay sends a [`RouteReport`] when it joins a route, and with each renewal. Operators and the other relays read
+/// it.
 ///
-/// A relay that cannot deliver may *yield*: leave all its buckets to the other relays. It says so
-/// [in its report](RouteReport::has_yielded). If a store implements `peers`, then `acquire`, `take_more` and `renew`
-/// must give such a relay no share of the buckets.
+/// A relay that cannot deliver may leave all its buckets to the other relays, and says so
+/// [in its report](RouteReport::has_yielded). If a store returns [`Peers`](crate::Peers), then `acquire`, `take_more`
+/// and `renew` must give such a relay no share of the buckets.
 #[async_trait]
 pub trait Store: fmt::Debug + Send + Sync + 'static {
     /// Joins the route that `selection` names among the relay's routes. Acquires free buckets, up to the relay's share.
@@ -51,7 +50,12 @@ pub trait Store: fmt::Debug + Send + Sync + 'static {
     ///
     /// # Errors
     /// Fails on a database error. The relay may still have joined, in which case its lease expires normally.
-    async fn acquire(&self, selection: &Selection, lease: Duration) -> Result<Acquisition, StoreError>;
+    async fn acquire(
+        &self,
+        selection: &Selection,
+        lease: Duration,
+        report: &RouteReport,
+    ) -> Result<Acquisition, StoreError>;
 
     /// Takes more free buckets, up to the relay's share, and returns the full ownership. Does not extend the lease.
     ///
@@ -62,12 +66,17 @@ pub trait Store: fmt::Debug + Send + Sync + 'static {
     /// Fails on a database error. Buckets may still have been acquired; retry the call.
     async fn take_more(&self, ownership: &Ownership) -> Result<Acquisition, StoreError>;
 
-    /// Extends the lease, stores the route's health (`condition`) for operators and returns the relay's current share
-    /// of the buckets, in one statement.
+    /// Extends the lease, and stores the route's health (`condition`) and `report` with it. Returns the relay's share
+    /// of the buckets, whether the route is paused, and what the other relays have reported.
     ///
     /// # Errors
     /// Fails on a database error; the lease may or may not have been extended.
-    async fn renew(&self, ownership: &Ownership, condition: &Condition) -> Result<Renewal, StoreError>;
+    async fn renew(
+        &self,
+        ownership: &Ownership,
+        condition: &Condition,
+        report: &RouteReport,
+    ) -> Result<Renewal, StoreError>;
 
     /// Gives some buckets back, but keeps the others and stays in the route. Fenced by the ownership's tokens, so a
     /// delayed call cannot give back a bucket that the relay has taken again since.
@@ -156,20 +165,6 @@ pub trait Store: fmt::Debug + Send + Sync + 'static {
     async fn operator_mark(&self, _route: &str) -> Result<u64, StoreError> {
         Ok(0)
     }
-
-    /// Returns whether an operator had paused the route as of the last [`acquire`](Self::acquire) or
-    /// [`renew`](Self::renew). Does no I/O. A relay keeps the leases of a paused route but publishes nothing.
-    fn is_paused(&self, route: &str) -> bool;
-
-    /// Sets the details, such as rates and destinations, that the route's next [`renew`](Self::renew) stores beside its
-    /// health. Does no I/O.
-    fn set_report(&self, route: &str, report: RouteReport);
-
-    /// Returns what the route's last [`renew`](Self::renew) read about the other relays. Does no I/O.
-    ///
-    /// A relay with a [fault](RouteReport::fault) uses this to decide whether to yield its buckets to them. A relay
-    /// without a fault reads only [`Peers::any_fails`], so the store may leave the rest unset.
-    fn peers(&self, route: &str) -> Peers;
 }
 
 /// An event that the broker has confirmed.

@@ -6,8 +6,8 @@ use std::time::Duration;
 
 use async_trait::async_trait;
 use outbox_core::{
-    Acquisition, Capabilities, Condition, Envelope, Ownership, PublishError, PublishReport, Publisher, Selection,
-    Store as _,
+    Acquisition, Capabilities, Condition, Envelope, Ownership, PublishError, PublishReport, Publisher, RouteReport,
+    Selection, Store as _,
 };
 use outbox_pg::{PgConfig, PgStore, SchemaName, migrate};
 use outbox_testkit::proxy::{FaultProxy, Mode};
@@ -48,7 +48,7 @@ struct Member {
 
 impl Member {
     async fn join(store: PgStore) -> Self {
-        let joined = store.acquire(&Selection::everything("orders"), LEASE).await.unwrap();
+        let joined = store.acquire(&Selection::everything("orders"), LEASE, &RouteReport::default()).await.unwrap();
         let Acquisition::Owned(ownership) = joined else { panic!("{joined:?}") };
         let member = Self { store, ownership };
         member.renew().await;
@@ -67,7 +67,9 @@ impl Member {
     }
 
     async fn renew(&self) {
-        assert!(self.store.renew(&self.ownership, &Condition::default()).await.unwrap().is_held());
+        assert!(
+            self.store.renew(&self.ownership, &Condition::default(), &RouteReport::default()).await.unwrap().is_held()
+        );
     }
 }
 

@@ -1,6 +1,6 @@
 //! Turning the key on and off, and renaming or removing the destination.
 
-use outbox_core::{Selection, Store as _};
+use outbox_core::{RouteReport, Selection, Store as _};
 use outbox_pg::{PgConfig, PgStore};
 
 use super::{QUEUED, TRICKLE, assert_complete, endpoint, fan_out, receives_more, reports};
@@ -114,7 +114,8 @@ async fn events_of_a_former_destination_hold_only_a_route_that_could_overtake_th
     // A store that does not look for queues stands for a relay of an earlier release.
     let unaware = PgStore::new(&PgConfig::new(db.url()), "older").unwrap();
     let assert_refused = async || {
-        let refusal = unaware.acquire(&Selection::everything("orders"), seconds(3)).await.unwrap_err();
+        let refusal =
+            unaware.acquire(&Selection::everything("orders"), seconds(3), &RouteReport::default()).await.unwrap_err();
         assert!(refusal.to_string().contains("relay_must_support_queued_destinations"), "{refusal}");
     };
     assert_refused().await;
@@ -131,5 +132,12 @@ async fn events_of_a_former_destination_hold_only_a_route_that_could_overtake_th
     db.psql("DROP SCHEMA outbox_queue_partner CASCADE");
     until_command("no problem is left", async || call(&removed, "status --exit-code").0 == 0).await;
     assert_eq!(relay.stop().await, Some(0));
-    assert!(unaware.acquire(&Selection::everything("orders"), seconds(3)).await.unwrap().owned().is_some());
+    assert!(
+        unaware
+            .acquire(&Selection::everything("orders"), seconds(3), &RouteReport::default())
+            .await
+            .unwrap()
+            .owned()
+            .is_some()
+    );
 }

@@ -2,7 +2,7 @@
 
 use std::sync::Arc;
 
-use outbox_core::{Confirmed, Envelope, ErrorKind, NewEvent, Payload, Publisher, Selection, Store as _};
+use outbox_core::{Confirmed, Envelope, ErrorKind, NewEvent, Payload, Publisher, RouteReport, Selection, Store as _};
 use outbox_pg::queues::{Configured, Queue};
 use outbox_pg::{PgConfig, PgStore, SchemaName, migrate};
 use outbox_relay::{Destination, PgRelay, Service};
@@ -107,7 +107,14 @@ async fn copy_that_a_failover_loses_is_repeated_before_a_successor_or_a_deletion
     let [first, second] = prepare(&db).await;
     let (store, copier) = store(&db, true);
     let copier = copier.unwrap();
-    assert!(store.acquire(&Selection::everything("orders"), seconds(600)).await.unwrap().owned().is_some());
+    assert!(
+        store
+            .acquire(&Selection::everything("orders"), seconds(600), &RouteReport::default())
+            .await
+            .unwrap()
+            .owned()
+            .is_some()
+    );
     let fail_over = |db: &mut Database| {
         db.psql("DELETE FROM outbox_queue_partner.events");
         block_in_place(|| db.server().restart(Mode::Fast)).unwrap();
@@ -131,12 +138,12 @@ async fn stale_relay_cannot_add_to_a_queue_that_was_found_empty() {
     let db = Database::shared("queues_stale");
     let [first, _] = prepare(&db).await;
     let (route, (stale, copier), (direct, _)) = (Selection::everything("orders"), store(&db, true), store(&db, false));
-    assert!(stale.acquire(&route, seconds(600)).await.unwrap().owned().is_some());
-    assert!(direct.acquire(&route, seconds(600)).await.unwrap().owned().is_none());
+    assert!(stale.acquire(&route, seconds(600), &RouteReport::default()).await.unwrap().owned().is_some());
+    assert!(direct.acquire(&route, seconds(600), &RouteReport::default()).await.unwrap().owned().is_none());
 
     db.psql("UPDATE outbox.relays SET lease_end = now() - interval '1 s'");
-    assert!(direct.acquire(&route, seconds(600)).await.unwrap().owned().is_some());
-    assert!(!direct.is_paused("orders"));
+    let owned = direct.acquire(&route, seconds(600), &RouteReport::default()).await.unwrap().owned().unwrap();
+    assert!(!owned.is_paused);
     assert_eq!(copy(&*copier.unwrap(), &first).await, Err(ErrorKind::Unavailable));
     assert_eq!(db.number(QUEUED).await, 0);
 }

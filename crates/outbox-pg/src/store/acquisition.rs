@@ -20,7 +20,6 @@ use crate::db::allowance::CallKind;
 use crate::db::prepared::Settings;
 use crate::db::session::{CallError, OPEN_DEADLINE, Session, Sessions};
 use crate::db::statement;
-use crate::queues::Queues;
 use crate::store::active_config::{self, ActiveConfig};
 use crate::store::destination::Destinations;
 use crate::store::ownership::{CALL_TIMEOUT, OwnershipSql, ThisRelay};
@@ -29,13 +28,9 @@ use crate::store::role_check::check_role;
 use crate::store::{buckets, relay_row};
 
 /// Creates this relay's lease on a route, and takes its part of the buckets.
-///
-/// `queues` are those of the relay's destinations, or `None` if it has not enabled queues. They count as part of its
-/// list of routes.
 pub(crate) async fn join(
     sessions: &Sessions,
     sql: &OwnershipSql,
-    queues: Option<&Queues>,
     relay: ThisRelay<'_>,
     selection: &Selection,
     lease: Duration,
@@ -45,7 +40,7 @@ pub(crate) async fn join(
     // Connecting has its own, longer deadline, so that a slow step such as a DNS timeout does not count against the
     // call. Waiting longer is safe here, because the relay has no lease yet that could expire.
     let session = sessions.within("joining the route", OPEN_DEADLINE, sessions.open_for(CallKind::Lease)).await?;
-    sessions.within("joining the route", CALL_TIMEOUT, join_inner(session, sql, queues, relay, ownership)).await
+    sessions.within("joining the route", CALL_TIMEOUT, join_inner(session, sql, relay, ownership)).await
 }
 
 /// Returns what a relay owns under a new lease. It has no buckets yet, and so no fencing tokens or crash counts.
@@ -56,15 +51,15 @@ fn ownership_without_buckets(selection: &Selection, lease: Duration) -> Ownershi
         lease,
         tokens: BTreeMap::new(),
         deaths: BTreeMap::new(),
+        is_paused: false,
     }
 }
 
 async fn join_inner(
     mut session: Session<'_>,
     sql: &OwnershipSql,
-    queues: Option<&Queues>,
     relay: ThisRelay<'_>,
-    ownership: Ownership,
+    mut ownership: Ownership,
 ) -> Result<Acquisition, CallError> {
     // The check ends the leases of crashed relays, so that their buckets need not wait for the leases to expire.
     if let Some(detector) = relay.detector {
@@ -72,19 +67,19 @@ async fn join_inner(
     }
     expire_leases(&mut session, sql, RoleCheck::Run).await?;
 
-    let admission = begin_acquisition(&mut session, sql, queues, relay, &ownership).await?;
+    let admission = begin_acquisition(&mut session, sql, relay, &ownership).await?;
     let connection = session.connection();
     let fingerprint = match admission {
         Admission::Granted { fingerprint } => fingerprint,
-        Admission::Refused { standby, result } => {
-            relay_row::register_standby(connection, sql, relay, &ownership, standby).await?;
+        Admission::Refused(standby) => {
+            relay_row::register_standby(connection, sql, relay, &ownership, &standby).await?;
             session.commit().await?;
-            return Ok(result);
+            return Ok(standby.into_acquisition(relay, ownership.route()));
         }
     };
 
     buckets::create_if_missing(connection, sql, ownership.route()).await?;
-    relay_row::create_lease(connection, sql, relay, &ownership, &fingerprint).await?;
+    let is_paused = relay_row::create_lease(connection, sql, relay, &ownership, &fingerprint).await?;
 
     let shortfall = buckets::shortfall(connection, sql, &ownership).await?;
 
@@ -93,24 +88,25 @@ async fn join_inner(
     let taken = buckets::take(connection, sql, &ownership, wanted).await?;
 
     session.commit().await?;
+
+    // A restarted relay must not publish on a paused route before its first renewal.
+    ownership.is_paused = is_paused || relay.is_route_held(ownership.route());
     Ok(Acquisition::Owned(buckets::add_to(ownership, taken)))
 }
 
-/// Takes free buckets until a relay that already has a lease has its part. `queues` are as in [`join`].
+/// Takes free buckets until a relay that already has a lease has its part.
 pub(crate) async fn take_more(
     sessions: &Sessions,
     sql: &OwnershipSql,
-    queues: Option<&Queues>,
     relay: ThisRelay<'_>,
     ownership: &Ownership,
 ) -> Result<Acquisition, StoreError> {
-    sessions.within("acquiring buckets", CALL_TIMEOUT, take_more_inner(sessions, sql, queues, relay, ownership)).await
+    sessions.within("acquiring buckets", CALL_TIMEOUT, take_more_inner(sessions, sql, relay, ownership)).await
 }
 
 async fn take_more_inner(
     sessions: &Sessions,
     sql: &OwnershipSql,
-    queues: Option<&Queues>,
     relay: ThisRelay<'_>,
     ownership: &Ownership,
 ) -> Result<Acquisition, CallError> {
@@ -119,10 +115,10 @@ async fn take_more_inner(
 
     expire_leases(&mut session, sql, RoleCheck::Skip).await?;
 
-    let admission = begin_acquisition(&mut session, sql, queues, relay, ownership).await?;
-    if let Admission::Refused { result, .. } = admission {
+    let admission = begin_acquisition(&mut session, sql, relay, ownership).await?;
+    if let Admission::Refused(standby) = admission {
         session.commit().await?;
-        return Ok(result);
+        return Ok(standby.into_acquisition(relay, ownership.route()));
     }
 
     let connection = session.connection();
@@ -137,8 +133,7 @@ async fn take_more_inner(
 
     // A held route must not publish, or its events could overtake those in a leftover queue. The relay sees a new hold
     // only at its next renewal, so it takes no buckets that it would publish until then.
-    let is_held = queues.is_some_and(|queues| queues.is_route_held(ownership.route()));
-    let wanted = if is_held { 0 } else { shortfall };
+    let wanted = if relay.is_route_held(ownership.route()) { 0 } else { shortfall };
     let taken = buckets::take(connection, sql, ownership, wanted).await?;
 
     session.commit().await?;
@@ -161,7 +156,6 @@ async fn expire_leases(session: &mut Session<'_>, sql: &OwnershipSql, role_check
 async fn begin_acquisition(
     session: &mut Session<'_>,
     sql: &OwnershipSql,
-    queues: Option<&Queues>,
     relay: ThisRelay<'_>,
     ownership: &Ownership,
 ) -> Result<Admission, CallError> {
@@ -172,40 +166,36 @@ async fn begin_acquisition(
 
     session.begin(&sql.begin, CALL_TIMEOUT).await?;
     let connection = session.connection();
-    let config = active_config::lock(connection, sql, queues, selection.routes()).await?;
+    let config = active_config::lock(connection, sql, relay.queues, selection.routes()).await?;
     let destinations = Destinations::read_locked(connection, sql).await?;
 
     // A barred relay must not activate its routes, which would change the outbox's pauses and queues.
     if let Some(reason) = destinations.why_barred(selection, address) {
         let standby = Standby::for_destination(&config.our_fingerprint, &reason, config.paused_routes());
-        return Ok(Admission::Refused { standby, result: Acquisition::OtherDestination { difference: reason } });
+        return Ok(Admission::Refused(standby));
     }
     destinations.evict_printers(connection, sql, route, address, &config.our_fingerprint).await?;
 
-    let (standby, result) = match active_config::activate(connection, sql, queues, selection.routes(), config).await? {
+    let standby = match active_config::activate(connection, sql, relay.queues, selection.routes(), config).await? {
         ActiveConfig::Ours { fingerprint, paused_routes } => {
             let Some(difference) = destinations.difference(route, address) else {
                 destinations.record_admission(connection, sql, selection, address).await?;
                 return Ok(Admission::Granted { fingerprint });
             };
-            let standby = Standby::for_destination(&fingerprint, &difference, paused_routes);
-            (standby, Acquisition::OtherDestination { difference })
+            Standby::for_destination(&fingerprint, &difference, paused_routes)
         }
-        ActiveConfig::Others(conflict) => {
-            let in_force = conflict.active_routes.clone();
-            (Standby::for_routes(ownership, conflict), Acquisition::OtherRoutes { in_force })
-        }
+        ActiveConfig::Others(conflict) => Standby::for_routes(ownership, conflict),
     };
 
-    Ok(Admission::Refused { standby, result })
+    Ok(Admission::Refused(standby))
 }
 
 /// Whether a relay may take buckets.
 enum Admission {
     /// It may, and its routes are the active ones.
     Granted { fingerprint: String },
-    /// It must stand by, and the acquisition returns `result`.
-    Refused { standby: Standby, result: Acquisition },
+    /// It must stand by.
+    Refused(Standby),
 }
 
 /// Whether the first transaction also checks that the database role can deliver events, as it does for a new lease.

@@ -23,7 +23,6 @@ pub(crate) mod load;
 mod locked;
 mod ownership;
 mod pause_transfer;
-mod pauses;
 mod promote;
 mod promote_batch;
 mod promote_rejected;
@@ -45,8 +44,8 @@ use std::time::Duration;
 
 use async_trait::async_trait;
 use outbox_core::{
-    Acquisition, Buckets, Condition, ConfigError, Confirmed, EventId, Lane, Ownership, Peers, Promotion, Renewal,
-    RetryState, RouteReport, Routes, Selection, Store, StoreError, StoreErrorKind, WriteBack, WriteBackStatus,
+    Acquisition, Buckets, Condition, ConfigError, Confirmed, EventId, Lane, Ownership, Promotion, Renewal, RetryState,
+    RouteReport, Routes, Selection, Store, StoreError, StoreErrorKind, WriteBack, WriteBackStatus,
 };
 use uuid::Uuid;
 
@@ -55,7 +54,6 @@ use self::lane_check::LaneCheck;
 use self::liveness::{CrashDetector, Liveness};
 use self::load::Candidate;
 use self::ownership::{OwnershipSql, ThisRelay};
-use self::pauses::Pauses;
 use self::promote::Promoter;
 use self::reports::Reports;
 use self::route_sessions::{RouteResources, RouteSessions};
@@ -101,9 +99,7 @@ pub struct PgStore {
 
     // Coordination with other relays
     pub(crate) admissions: Admissions,
-    /// The routes that an operator has paused.
-    pauses: Pauses,
-    /// What this relay tells the others about its health and load, and what it has learned about theirs.
+    /// What this relay tells the others about its health and load.
     reports: Reports,
     /// The lock that shows other relays that this process is alive. It is taken only if there is a `crash_detector`.
     liveness: Arc<Liveness>,
@@ -144,7 +140,6 @@ impl PgStore {
             },
 
             admissions: Admissions::default(),
-            pauses: Pauses::default(),
             reports: Reports::default(),
             liveness: Liveness::new(config),
             crash_detector: None,
@@ -240,10 +235,18 @@ impl PgStore {
             name: &self.relay_name,
             standby_id,
             keeps_history: self.history == History::Kept,
-            pauses: &self.pauses,
+            queues: self.queues.as_deref(),
             reports: &self.reports,
             detector: self.crash_detector.as_ref(),
         }
+    }
+
+    /// Keeps a route's latest report, with the fields that only the store knows.
+    fn record_report(&self, route: &str, report: &RouteReport) {
+        let mut report = report.clone();
+        report.keeps_history = self.history == History::Kept;
+        report.refused_scheduled = self.promoter.refused_events();
+        self.reports.set(route, report);
     }
 
     /// Fails if `max_connections` is too low for these routes.
@@ -269,7 +272,14 @@ impl PgStore {
 #[async_trait]
 impl Store for PgStore {
     /// Joins the route: creates a lease, and takes buckets.
-    async fn acquire(&self, selection: &Selection, lease: Duration) -> Result<Acquisition, StoreError> {
+    async fn acquire(
+        &self,
+        selection: &Selection,
+        lease: Duration,
+        report: &RouteReport,
+    ) -> Result<Acquisition, StoreError> {
+        self.record_report(selection.name(), report);
+
         let all_routes = selection.routes();
         self.check_max_connections(all_routes)?;
 
@@ -278,8 +288,7 @@ impl Store for PgStore {
 
         let RouteResources { sessions, standby_id } = self.route_sessions.get_or_create(selection.name());
         let relay = self.this_relay(standby_id);
-        let joined =
-            acquisition::join(&sessions, &self.sql.ownership, self.queues.as_deref(), relay, selection, lease).await?;
+        let joined = acquisition::join(&sessions, &self.sql.ownership, relay, selection, lease).await?;
 
         self.admissions.record(selection.name(), &joined);
         Ok(joined)
@@ -288,7 +297,7 @@ impl Store for PgStore {
     async fn take_more(&self, owned: &Ownership) -> Result<Acquisition, StoreError> {
         let RouteResources { sessions, standby_id } = self.route_sessions.get_or_create(owned.route());
         let relay = self.this_relay(standby_id);
-        acquisition::take_more(&sessions, &self.sql.ownership, self.queues.as_deref(), relay, owned).await
+        acquisition::take_more(&sessions, &self.sql.ownership, relay, owned).await
     }
 
     /// Gives some buckets back, and keeps the lease.
@@ -296,25 +305,16 @@ impl Store for PgStore {
         ownership::give_back_buckets(&self.sessions(owned.route()), &self.sql.ownership, owned, buckets).await
     }
 
-    async fn renew(&self, owned: &Ownership, condition: &Condition) -> Result<Renewal, StoreError> {
-        let route = owned.route();
-        let RouteResources { sessions, standby_id } = self.route_sessions.get_or_create(route);
+    async fn renew(
+        &self,
+        owned: &Ownership,
+        condition: &Condition,
+        report: &RouteReport,
+    ) -> Result<Renewal, StoreError> {
+        self.record_report(owned.route(), report);
+
+        let RouteResources { sessions, standby_id } = self.route_sessions.get_or_create(owned.route());
         renewal::renew(&sessions, &self.sql.ownership, owned, condition, self.this_relay(standby_id)).await
-    }
-
-    fn peers(&self, route: &str) -> Peers {
-        self.reports.peers(route)
-    }
-
-    fn is_paused(&self, route: &str) -> bool {
-        // A route also waits while its events could overtake older ones in a queue that is no longer configured.
-        self.pauses.contains(route) || self.queues.as_ref().is_some_and(|queues| queues.is_route_held(route))
-    }
-
-    fn set_report(&self, route: &str, mut report: RouteReport) {
-        report.keeps_history = matches!(self.history, History::Kept);
-        report.refused_scheduled = self.promoter.refused_events();
-        self.reports.set(route, report);
     }
 
     /// Releases the whole route: ends the lease, which frees all of its buckets.

@@ -24,8 +24,8 @@ use crate::db::lock_wait::LockWait;
 use crate::db::prepared::Prepared;
 use crate::db::session::{Begin, CallError, Sessions};
 use crate::db::statement;
+use crate::queues::Queues;
 use crate::store::liveness::CrashDetector;
-use crate::store::pauses::Pauses;
 use crate::store::reports::Reports;
 
 /// The timeout for a call that changes leases or buckets, which touches few rows.
@@ -160,12 +160,19 @@ pub(crate) struct ThisRelay<'a> {
     pub(crate) standby_id: Uuid,
     /// Whether the relay is configured with a history. Joining then turns it on for the other relays too.
     pub(super) keeps_history: bool,
-    /// The paused routes. Joining updates them too, so that a restarted relay does not publish on a paused route before
-    /// its first renewal.
-    pub(crate) pauses: &'a Pauses,
-    /// What this relay stores with its leases, and what it has read from those of the others.
+    /// The queues of the relay's destinations, if it has enabled queues. They count as part of its list of routes.
+    pub(super) queues: Option<&'a Queues>,
+    /// What this relay stores with its leases.
     pub(super) reports: &'a Reports,
     /// The crash detector, if enabled. It also runs on each attempt to join, because a standby relay has no lease
     /// renewals during which to check for crashed relays.
     pub(super) detector: Option<&'a CrashDetector>,
+}
+
+impl ThisRelay<'_> {
+    /// Whether the route must wait, because its events could overtake older ones in a queue that is no longer
+    /// configured. It then counts as paused.
+    pub(super) fn is_route_held(&self, route: &str) -> bool {
+        self.queues.is_some_and(|queues| queues.is_route_held(route))
+    }
 }

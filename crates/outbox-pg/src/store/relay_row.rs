@@ -4,7 +4,7 @@
 //! relay's list of routes. That of a standby never equals the active one.
 
 use outbox_core::unstable::LeaseState;
-use outbox_core::{Condition, Ownership};
+use outbox_core::{Acquisition, Condition, Ownership};
 use sqlx::{AssertSqlSafe, Executor as _, PgConnection, Row as _};
 
 use crate::db::statement;
@@ -12,14 +12,14 @@ use crate::store::active_config::Conflict;
 use crate::store::ownership::{OwnershipSql, ThisRelay};
 use crate::store::pause_transfer::StoredPauses;
 
-/// Creates this relay's lease, and records whether the route is paused.
+/// Creates this relay's lease, and returns whether the route is paused.
 pub(super) async fn create_lease(
     connection: &mut PgConnection,
     sql: &OwnershipSql,
     relay: ThisRelay<'_>,
     ownership: &Ownership,
     fingerprint: &str,
-) -> sqlx::Result<()> {
+) -> sqlx::Result<bool> {
     // The next acquisition of another relay compares the address, and may come before this one's first renewal.
     let address = relay.reports.address(ownership.route());
     let state = address.map(|address| LeaseState { address: Some(address), ..LeaseState::default() }.into_json());
@@ -34,10 +34,7 @@ pub(super) async fn create_lease(
         .bind(relay.standby_id) // the statement also deletes the row that the relay had as a standby, if any
         .bind(state)
         .bind(relay.keeps_history);
-    let is_paused: bool = connection.fetch_one(query).await?.try_get(0)?;
-
-    relay.pauses.set(ownership.route(), is_paused);
-    Ok(())
+    connection.fetch_one(query).await?.try_get(0)
 }
 
 /// What a standby's row says.
@@ -65,22 +62,32 @@ impl Standby {
             paused_routes,
         }
     }
+
+    /// Returns the result of the acquisition that was refused.
+    pub(super) fn into_acquisition(self, relay: ThisRelay<'_>, route: &str) -> Acquisition {
+        let difference =
+            self.difference.unwrap_or_else(|| "this version cannot read the active route configuration".to_owned());
+        let is_paused = self.paused_routes.iter().any(|(name, pause)| name == route || pause.is_cutover());
+
+        Acquisition::Standby { difference, is_paused: is_paused || relay.is_route_held(route) }
+    }
 }
 
-/// Records this relay as a standby, so that operators can see it and how it differs from the active relays. Also
-/// records whether the route is paused.
+/// Records this relay as a standby, so that operators can see it and how it differs from the active relays.
 pub(super) async fn register_standby(
     connection: &mut PgConnection,
     sql: &OwnershipSql,
     relay: ThisRelay<'_>,
     ownership: &Ownership,
-    standby: Standby,
+    standby: &Standby,
 ) -> sqlx::Result<()> {
     let route = ownership.route();
-    let Standby { fingerprint, difference, is_substitute, paused_routes } = standby;
+    let condition = Condition { difference: standby.difference.clone(), ..Condition::default() };
 
-    let mut state = relay.reports.build_lease_state(route, Condition { difference, ..Condition::default() });
-    if !is_substitute && let Some(report) = &mut state.report {
+    let mut state = relay.reports.build_lease_state(route, condition);
+    if !standby.is_substitute
+        && let Some(report) = &mut state.report
+    {
         report.can_deliver = false;
     }
 
@@ -89,13 +96,10 @@ pub(super) async fn register_standby(
         .bind(relay.name)
         .bind(ownership.lease.as_secs_f64())
         .bind(env!("CARGO_PKG_VERSION"))
-        .bind(fingerprint)
+        .bind(&standby.fingerprint)
         .bind(route)
         .bind(state.into_json());
     connection.execute(query).await?;
-
-    let is_paused = paused_routes.iter().any(|(name, pause)| name == route || pause.is_cutover());
-    relay.pauses.set(route, is_paused);
     Ok(())
 }
 

@@ -20,7 +20,7 @@ use crate::store::liveness::{CrashDetector, Piggybacked};
 use crate::store::ownership::{CALL_TIMEOUT, OwnershipSql, ThisRelay};
 use crate::store::roster::Roster;
 
-/// Extends a lease, and records what the response says about the route and its other relays. `condition` is the
+/// Extends a lease, and returns what the response says about the route and its other relays. `condition` is the
 /// route's health, which is stored with the lease.
 pub(super) async fn renew(
     sessions: &Sessions,
@@ -33,13 +33,15 @@ pub(super) async fn renew(
 
     let state = relay.reports.build_lease_state(route, condition.clone());
     let has_yielded = relay.reports.has_yielded(route);
+    let was_paused = state.report.as_ref().is_some_and(|report| report.is_paused);
 
     let request = RenewalRequest { ownership, state, has_yielded, detector: relay.detector };
     let Some(mut roster) = request.send(sessions, sql).await? else { return Ok(Renewal::Lost) };
 
     // A cut-over's commit replaces a hold with a pause. A statement that spans the commit sees neither, so only a
     // second one proves that the route may resume.
-    if relay.pauses.contains(route) && !roster.is_paused {
+    let waits_for_queue = relay.is_route_held(route);
+    if was_paused && !roster.is_paused && !waits_for_queue {
         let Some(second) = request.send(sessions, sql).await? else { return Ok(Renewal::Lost) };
         roster = second;
     }
@@ -50,16 +52,10 @@ pub(super) async fn renew(
         standing.share = 0;
     }
 
-    record_response(relay, route, roster);
-    Ok(Renewal::Held(standing))
-}
-
-/// Updates what this relay knows: whether another is less busy, whether the route is paused, and whether the others
-/// can deliver.
-fn record_response(relay: ThisRelay<'_>, route: &str, roster: Roster) {
     relay.reports.record_rival(route, roster.rival());
-    relay.pauses.set(route, roster.is_paused);
-    relay.reports.record_peers(route, roster);
+
+    let is_paused = roster.is_paused || waits_for_queue;
+    Ok(Renewal::Held { standing, is_paused, peers: roster.into_peers(relay.reports.has_fault()) })
 }
 
 /// What a renewal stores with the lease.

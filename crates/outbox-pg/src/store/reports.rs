@@ -1,20 +1,21 @@
-//! The reports that relays exchange through their leases: this relay's own, and what the others have stored.
+//! The reports that this relay stores with its leases.
+//!
+//! The latest report of each route is kept, because a fault on one route also changes what the relay asks for on its
+//! other routes.
 
 use std::collections::HashMap;
 use std::sync::Arc;
 
 use outbox_core::unstable::LeaseState;
-use outbox_core::{Condition, Peers, RouteReport};
+use outbox_core::{Condition, RouteReport};
 use parking_lot::Mutex;
 
 use crate::store::load::{Candidate, Rival};
-use crate::store::roster::Roster;
 
-/// Each route's latest report, and its peers as of the last renewal.
+/// Each route's latest report.
 #[derive(Debug, Default)]
 pub(crate) struct Reports {
     own: Mutex<HashMap<String, RouteReport>>,
-    peers: Mutex<HashMap<String, Peers>>,
     /// Set if the process serves many outboxes, and this one may move to a less busy process.
     candidate: Option<Arc<Candidate>>,
 }
@@ -57,19 +58,8 @@ impl Reports {
     }
 
     /// Whether any route of this relay has a fault, so that it cannot deliver.
-    fn has_fault(&self) -> bool {
+    pub(super) fn has_fault(&self) -> bool {
         self.own.lock().values().any(|report| report.fault.is_some())
-    }
-
-    pub(super) fn peers(&self, route: &str) -> Peers {
-        self.peers.lock().get(route).cloned().unwrap_or_default()
-    }
-
-    /// Records what a renewal has found out about the other relays. If this one has a fault, that includes whether any
-    /// of them could deliver instead.
-    pub(super) fn record_peers(&self, route: &str, roster: Roster) {
-        let peers = roster.into_peers(self.has_fault());
-        self.peers.lock().insert(route.to_owned(), peers);
     }
 
     /// Records the least busy of the route's other relays, the `rival`. If its process is less busy than this one,

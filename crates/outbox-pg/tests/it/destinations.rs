@@ -9,10 +9,8 @@ use crate::database::Database;
 
 const LEASE: Duration = Duration::from_secs(600);
 
-fn relay(database: &Database, address: Option<&str>) -> PgStore {
-    let store = PgStore::new(&PgConfig::new(database.url()), "test").unwrap();
-    store.set_report("orders", report(address));
-    store
+fn relay(database: &Database) -> PgStore {
+    PgStore::new(&PgConfig::new(database.url()), "test").unwrap()
 }
 
 /// Returns the report of a relay that reaches its destination.
@@ -23,12 +21,17 @@ fn report(address: Option<&str>) -> RouteReport {
     report
 }
 
-async fn try_join(store: &PgStore) -> Acquisition {
-    store.acquire(&Selection::everything("orders"), LEASE).await.unwrap()
+async fn try_join(store: &PgStore, address: Option<&str>) -> Acquisition {
+    store.acquire(&Selection::everything("orders"), LEASE, &report(address)).await.unwrap()
 }
 
-async fn join(store: &PgStore) -> Ownership {
-    match try_join(store).await {
+#[track_caller]
+fn assert_waits_for_address(result: &Acquisition) {
+    assert!(matches!(result, Acquisition::Standby { difference, .. } if difference.contains("goes to")), "{result:?}");
+}
+
+async fn join(store: &PgStore, address: Option<&str>) -> Ownership {
+    match try_join(store, address).await {
         Acquisition::Owned(ownership) => ownership,
         other => panic!("{other:?}"),
     }
@@ -37,31 +40,31 @@ async fn join(store: &PgStore) -> Ownership {
 #[tokio::test]
 async fn route_is_shared_only_with_the_same_address_or_none() {
     let database = Database::migrated("addresses");
-    let [first, same, silent, other] = [Some("a"), Some("a"), None, Some("b")].map(|address| relay(&database, address));
+    let [first, same, silent, other] = [(); 4].map(|()| relay(&database));
 
     // The owner has yet to renew its lease.
-    let owned = join(&first).await;
+    let owned = join(&first, Some("a")).await;
     let difference = "`orders` goes to `b` instead of `a`".to_owned();
-    assert_eq!(try_join(&other).await, Acquisition::OtherDestination { difference });
-    let waiting = join(&same).await;
-    let unstated = join(&silent).await;
+    assert_eq!(try_join(&other, Some("b")).await, Acquisition::Standby { difference, is_paused: false });
+    let waiting = join(&same, Some("a")).await;
+    let unstated = join(&silent, None).await;
     silent.release(&unstated).await.unwrap();
 
     // The other address takes over before the remaining relay has any bucket.
     first.release(&owned).await.unwrap();
-    let taken = join(&other).await;
+    let taken = join(&other, Some("b")).await;
     assert!(!taken.tokens.is_empty());
-    assert!(matches!(same.take_more(&waiting).await.unwrap(), Acquisition::OtherDestination { .. }));
-    let renewal = other.renew(&taken, &Condition::default()).await.unwrap();
-    assert!(matches!(renewal, Renewal::Held(standing) if standing.relays == 1), "{renewal:?}");
+    assert_waits_for_address(&same.take_more(&waiting).await.unwrap());
+    let renewal = other.renew(&taken, &Condition::default(), &report(Some("b"))).await.unwrap();
+    assert!(matches!(renewal, Renewal::Held { standing, .. } if standing.relays == 1), "{renewal:?}");
 }
 
 #[tokio::test]
 async fn relay_joins_an_owner_that_states_no_address() {
     let database = Database::migrated("no_address");
-    let _owned = join(&relay(&database, None)).await;
+    let _owned = join(&relay(&database), None).await;
 
-    let joined = try_join(&relay(&database, Some("a"))).await;
+    let joined = try_join(&relay(&database), Some("a")).await;
 
     assert!(matches!(joined, Acquisition::Owned(_)), "{joined:?}");
 }
@@ -69,17 +72,16 @@ async fn relay_joins_an_owner_that_states_no_address() {
 #[tokio::test]
 async fn relay_with_an_outage_has_no_substitute_at_another_address() {
     let database = Database::migrated("outage");
-    let production = relay(&database, Some("a"));
-    let owned = join(&production).await;
+    let production = relay(&database);
+    let owned = join(&production, Some("a")).await;
     let mut failing = report(Some("a"));
     failing.can_deliver = false;
     failing.fault = Some("connection refused".to_owned());
-    production.set_report("orders", failing);
 
-    assert!(matches!(try_join(&relay(&database, Some("b"))).await, Acquisition::OtherDestination { .. }));
-    assert!(production.renew(&owned, &Condition::default()).await.unwrap().is_held());
+    assert_waits_for_address(&try_join(&relay(&database), Some("b")).await);
+    let renewal = production.renew(&owned, &Condition::default(), &failing).await.unwrap();
 
-    let peers = production.peers("orders");
+    let Renewal::Held { peers, .. } = renewal else { panic!("the lease was lost") };
     assert!(!peers.any_works && !peers.other_routes_work, "{peers:?}");
 }
 
@@ -88,9 +90,8 @@ async fn printing_relay_takes_only_events_that_have_had_no_other_destination() {
     let database = Database::migrated("barred");
     let orders = || Filter::default().aggregate_types(["order"]).unwrap();
     let acquire = async |address, routes: &Routes, route: &str| {
-        let store = relay(&database, None);
-        store.set_report(route, report(address));
-        let acquisition = store.acquire(&routes.selection(route).unwrap(), LEASE).await.unwrap();
+        let store = relay(&database);
+        let acquisition = store.acquire(&routes.selection(route).unwrap(), LEASE, &report(address)).await.unwrap();
         let Acquisition::Owned(ownership) = acquisition else { return false };
         store.release(&ownership).await.unwrap();
         true
@@ -120,27 +121,27 @@ async fn printing_relay_takes_only_events_that_have_had_no_other_destination() {
 async fn relay_takes_over_from_a_printing_one_at_once() {
     for (name, route) in [("evicted", "orders"), ("evicted_routes", "all")] {
         let database = Database::migrated(name);
-        let printing = relay(&database, None);
-        printing.set_report(route, report(Some("stdout")));
+        let printing = relay(&database);
+        let prints = report(Some("stdout"));
         let selection = Selection::everything(route);
-        let printed = printing.acquire(&selection, LEASE).await.unwrap().owned().unwrap();
+        let printed = printing.acquire(&selection, LEASE, &prints).await.unwrap().owned().unwrap();
 
-        let taken = join(&relay(&database, Some("a"))).await;
+        let taken = join(&relay(&database), Some("a")).await;
 
         assert_eq!(taken.tokens.len(), 64);
         assert!(taken.deaths.is_empty());
-        assert!(!printing.renew(&printed, &Condition::default()).await.unwrap().is_held());
-        let again = printing.acquire(&selection, LEASE).await.unwrap();
-        assert!(matches!(again, Acquisition::OtherDestination { .. }), "{again:?}");
+        assert!(!printing.renew(&printed, &Condition::default(), &prints).await.unwrap().is_held());
+        let again = printing.acquire(&selection, LEASE, &prints).await.unwrap();
+        assert_waits_for_address(&again);
     }
 }
 
 #[tokio::test]
 async fn printing_relay_stands_by_for_an_owner_that_states_no_address() {
     let database = Database::migrated("unstated");
-    let _owned = join(&relay(&database, None)).await;
+    let _owned = join(&relay(&database), None).await;
 
-    let joined = try_join(&relay(&database, Some("stdout"))).await;
+    let joined = try_join(&relay(&database), Some("stdout")).await;
 
-    assert!(matches!(joined, Acquisition::OtherDestination { .. }), "{joined:?}");
+    assert_waits_for_address(&joined);
 }

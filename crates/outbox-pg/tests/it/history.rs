@@ -3,7 +3,7 @@
 
 use std::time::Duration;
 
-use outbox_core::{Acquisition, Confirmed, Event as _, EventId, Selection, Store as _};
+use outbox_core::{Acquisition, Confirmed, Event as _, EventId, RouteReport, Selection, Store as _};
 use outbox_fixtures::committed;
 use outbox_pg::dead_letters::Redriven;
 use outbox_pg::inbox::{Arrival, Inbox, LocalQueue};
@@ -68,12 +68,12 @@ async fn all_relays_record_from_when_one_with_a_history_joins_until_a_day_after_
 
     // A standby does not turn the history on.
     let (keeping, lease) = (history_store(&database), Duration::from_secs(600));
-    let standby = keeping.acquire(&Selection::everything("other"), lease).await.unwrap();
-    assert!(matches!(standby, Acquisition::OtherRoutes { .. }), "{standby:?}");
+    let standby = keeping.acquire(&Selection::everything("other"), lease, &RouteReport::default()).await.unwrap();
+    assert!(matches!(standby, Acquisition::Standby { .. }), "{standby:?}");
     plain.store.settle(ROUTE, &[events[0]]).await.unwrap();
 
     // The other relay has not renewed its lease since this one joined and left.
-    let joined = keeping.acquire(&Selection::everything(ROUTE), lease).await.unwrap();
+    let joined = keeping.acquire(&Selection::everything(ROUTE), lease, &RouteReport::default()).await.unwrap();
     let Acquisition::Owned(ownership) = joined else { panic!("{joined:?}") };
     keeping.release(&ownership).await.unwrap();
     for batch in [

@@ -3,7 +3,9 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use outbox_core::{Claimed, Confirmed, Lane, Ownership, ReadBatch, ReadRequest, ReadScope, Selection, Store, Unwanted};
+use outbox_core::{
+    Claimed, Confirmed, Lane, Ownership, ReadBatch, ReadRequest, ReadScope, RouteReport, Selection, Store, Unwanted,
+};
 use outbox_fixtures::wait::until;
 use outbox_pg::{PgConfig, PgStore, SchemaName, migrate};
 use outbox_testkit::services::postgres::{Options, Postgres};
@@ -47,8 +49,12 @@ impl Reader {
 
     pub(crate) async fn with_store(store: PgStore) -> Self {
         let store = Arc::new(store);
-        let ownership =
-            store.acquire(&Selection::everything(ROUTE), Duration::from_secs(600)).await.unwrap().owned().unwrap();
+        let ownership = store
+            .acquire(&Selection::everything(ROUTE), Duration::from_secs(600), &RouteReport::default())
+            .await
+            .unwrap()
+            .owned()
+            .unwrap();
         let lane = store.open_lane(&ownership).await.unwrap();
         Self { store, ownership, lane, forget: Vec::new() }
     }

@@ -4,7 +4,8 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use outbox_core::{
-    Acquisition, Buckets, Change, Claimed, Condition, Ownership, Selection, Store, WriteBack, WriteBackStatus,
+    Acquisition, Buckets, Change, Claimed, Condition, Ownership, RouteReport, Selection, Store, WriteBack,
+    WriteBackStatus,
 };
 use outbox_fixtures::tier::workload;
 use outbox_pg::{PgConfig, PgStore, SchemaName, migrate};
@@ -48,7 +49,9 @@ async fn only_one_of_concurrently_joining_relays_acquires_buckets() {
         let mut claims = JoinSet::new();
         for store in &stores {
             let store = Arc::clone(store);
-            claims.spawn(async move { store.acquire(&Selection::everything(ROUTE), LEASE).await.unwrap() });
+            claims.spawn(async move {
+                store.acquire(&Selection::everything(ROUTE), LEASE, &RouteReport::default()).await.unwrap()
+            });
         }
         let mut members = Vec::new();
         for claim in claims.join_all().await {
@@ -62,7 +65,7 @@ async fn only_one_of_concurrently_joining_relays_acquires_buckets() {
         assert!(owner.tokens.len() == 64 && first > last_token, "{owner:?}");
         assert!(owner.tokens.values().all(|token| *token == first), "{owner:?}");
         last_token = first;
-        assert!(stores[3].renew(owner, &Condition::default()).await.unwrap().is_held());
+        assert!(stores[3].renew(owner, &Condition::default(), &RouteReport::default()).await.unwrap().is_held());
         if round % 2 == 0 {
             for member in &members {
                 stores[1].release(member).await.unwrap();
@@ -78,20 +81,23 @@ async fn takeover_waits_for_a_concurrent_lease_renewal_and_succeeds_only_if_it_r
     let database = Database::migrated("renewals");
     let (first, second) = (store(&database), store(&database));
     let (mut renewing, mut watch) = (database.connect().await, database.connect().await);
-    let owner = first.acquire(&Selection::everything(ROUTE), LEASE).await.unwrap().owned().unwrap();
+    let owner =
+        first.acquire(&Selection::everything(ROUTE), LEASE, &RouteReport::default()).await.unwrap().owned().unwrap();
     for commits in [true, false] {
         expire_leases(&mut watch).await;
         let renew = "BEGIN; UPDATE outbox.relays SET lease_end = clock_timestamp() + interval '1 hour'";
         run(&mut renewing, renew).await.unwrap();
         let claim = tokio::spawn({
             let second = Arc::clone(&second);
-            async move { second.acquire(&Selection::everything(ROUTE), LEASE).await.unwrap().owned() }
+            async move {
+                second.acquire(&Selection::everything(ROUTE), LEASE, &RouteReport::default()).await.unwrap().owned()
+            }
         });
         wait_until(&mut watch, WAITING).await;
         run(&mut renewing, if commits { "COMMIT" } else { "ROLLBACK" }).await.unwrap();
         assert_eq!(claim.await.unwrap().is_none(), commits);
         assert_eq!(
-            first.renew(&owner, &Condition::default()).await.unwrap().is_held(),
+            first.renew(&owner, &Condition::default(), &RouteReport::default()).await.unwrap().is_held(),
             commits,
             "renewal fails for the relay that lost the route"
         );
@@ -131,7 +137,13 @@ async fn write_back_that_waited_for_a_bucket_takeover_checks_the_new_fencing_tok
     let locked = "BEGIN; SELECT bucket FROM outbox.buckets WHERE bucket = 5 FOR SHARE";
     run(&mut taking, locked).await.unwrap();
     expire_leases(&mut watch).await;
-    let owned = reader.store.acquire(&Selection::everything(ROUTE), LEASE).await.unwrap().owned().unwrap();
+    let owned = reader
+        .store
+        .acquire(&Selection::everything(ROUTE), LEASE, &RouteReport::default())
+        .await
+        .unwrap()
+        .owned()
+        .unwrap();
     assert_eq!(owned.buckets(), Buckets::ALL.difference(Buckets::NONE.with(5)));
     run(&mut taking, "COMMIT").await.unwrap();
     let owned = reader.store.take_more(&owned).await.unwrap().owned().unwrap();
@@ -163,7 +175,9 @@ async fn retry_delays_and_leases_use_database_clock() {
         assert_eq!(due_in.is_zero(), is_due, "{when}: {due_in:?}");
     }
     let before = clock(&mut conn, "clock_timestamp()").await;
-    assert!(reader.store.renew(&reader.ownership, &Condition::default()).await.unwrap().is_held());
+    assert!(
+        reader.store.renew(&reader.ownership, &Condition::default(), &RouteReport::default()).await.unwrap().is_held()
+    );
     let end = clock(&mut conn, "(SELECT lease_end FROM outbox.relays)").await;
     let after = clock(&mut conn, "clock_timestamp()").await;
     assert!((before + 600.0..=after + 600.0).contains(&end));
@@ -202,7 +216,9 @@ async fn relay_role_has_privileges_for_store_operations() {
     reader.store.retry_states(ROUTE, &waiting).await.unwrap();
     reader.settle(&events).await;
     reader.assert_no_unread_events().await;
-    assert!(reader.store.renew(&reader.ownership, &Condition::default()).await.unwrap().is_held());
+    assert!(
+        reader.store.renew(&reader.ownership, &Condition::default(), &RouteReport::default()).await.unwrap().is_held()
+    );
     reader.release().await;
     reader.store.close().await;
     drop(reader);

@@ -4,7 +4,8 @@
 use std::time::{Duration, Instant};
 
 use outbox_core::{
-    Change, Condition, ReadRequest, ReadScope, Selection, Store as _, StoreErrorKind, WriteBack, WriteBackStatus,
+    Change, Condition, ReadRequest, ReadScope, RouteReport, Selection, Store as _, StoreErrorKind, WriteBack,
+    WriteBackStatus,
 };
 use outbox_fixtures::wait::{block_until_rows, until};
 use outbox_testkit::proxy::FaultProxy;
@@ -129,7 +130,9 @@ async fn truncation_stops_every_read_and_write_back_of_the_former_owner() {
 
     // Only an acquisition brings this row back.
     run(&mut conn, "DELETE FROM outbox.config_in_force").await.unwrap();
-    assert!(!owner.store.renew(&owner.ownership, &Condition::default()).await.unwrap().is_held());
+    assert!(
+        !owner.store.renew(&owner.ownership, &Condition::default(), &RouteReport::default()).await.unwrap().is_held()
+    );
 }
 
 /// `pg_restore` creates the tables, loads their rows and then adds the keys, which a relay's own rows would violate.
@@ -147,10 +150,10 @@ async fn relay_neither_creates_rows_nor_reads_until_a_restore_has_added_the_keys
     let selection = &reader.ownership.selection;
     let lease = reader.ownership.lease;
     for (table, key) in [("config_in_force", "one_row"), ("buckets", "route, bucket")] {
-        assert!(reader.store.acquire(selection, lease).await.is_err(), "{table} has no key");
+        assert!(reader.store.acquire(selection, lease, &RouteReport::default()).await.is_err(), "{table} has no key");
         run(&mut conn, &format!("ALTER TABLE {table} ADD PRIMARY KEY ({key})")).await.unwrap();
     }
-    let owned = reader.store.acquire(selection, lease).await.unwrap().owned().unwrap();
+    let owned = reader.store.acquire(selection, lease, &RouteReport::default()).await.unwrap().owned().unwrap();
 
     assert_eq!(reader.store.open_lane(&owned).await.unwrap_err().kind(), StoreErrorKind::Unprepared);
     run(&mut conn, "ALTER TABLE events ADD PRIMARY KEY (id)").await.unwrap();
@@ -270,8 +273,16 @@ mod slow {
                 reader.lane.read(forward(10)).await.unwrap_err(),
                 reader.lane.sweep(0).await.unwrap_err(),
                 reader.store.retry_states(ROUTE, &waiting).await.unwrap_err(),
-                reader.store.renew(&reader.ownership, &Condition::default()).await.unwrap_err(),
-                reader.store.acquire(&Selection::everything("other"), Duration::from_secs(5)).await.unwrap_err(),
+                reader
+                    .store
+                    .renew(&reader.ownership, &Condition::default(), &RouteReport::default())
+                    .await
+                    .unwrap_err(),
+                reader
+                    .store
+                    .acquire(&Selection::everything("other"), Duration::from_secs(5), &RouteReport::default())
+                    .await
+                    .unwrap_err(),
             ];
             for error in errors {
                 assert_eq!(error.kind(), StoreErrorKind::Unavailable, "{error}");
@@ -285,6 +296,13 @@ mod slow {
         standby.promote().unwrap();
         assert_eq!(next_error(&mut reader).await.0, StoreErrorKind::Restarted);
         assert_eq!(reopened(&mut reader).await, [first, second]);
-        assert!(reader.store.renew(&reader.ownership, &Condition::default()).await.unwrap().is_held());
+        assert!(
+            reader
+                .store
+                .renew(&reader.ownership, &Condition::default(), &RouteReport::default())
+                .await
+                .unwrap()
+                .is_held()
+        );
     }
 }

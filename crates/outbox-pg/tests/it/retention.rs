@@ -3,7 +3,7 @@
 
 use std::time::Duration;
 
-use outbox_core::{Acquisition, Selection, Store as _};
+use outbox_core::{Acquisition, RouteReport, Selection, Store as _};
 use outbox_fixtures::committed;
 use outbox_fixtures::wait::until;
 use outbox_pg::retention::longest_inbox_keep;
@@ -117,7 +117,10 @@ async fn only_a_working_relay_purges_and_not_beside_a_relay_that_cannot_state_it
     let mut laptop = keeping(&database, WEEK).with_store(&store);
     let (routes, lease) = (Selection::everything("other"), Duration::from_secs(600));
 
-    assert!(matches!(store.acquire(&routes, lease).await.unwrap(), Acquisition::OtherRoutes { .. }));
+    assert!(matches!(
+        store.acquire(&routes, lease, &RouteReport::default()).await.unwrap(),
+        Acquisition::Standby { .. }
+    ));
     complete(&mut laptop).await;
     assert_eq!(number(&mut conn, EXPIRABLE).await, 2000);
     assert_eq!(number(&mut conn, "SELECT count(history_until) FROM outbox.config_in_force").await, 0);
@@ -126,7 +129,7 @@ async fn only_a_working_relay_purges_and_not_beside_a_relay_that_cannot_state_it
     run(&mut conn, "UPDATE outbox.relays SET version = '0.2.0' WHERE name = 'test'").await.unwrap();
     complete(&mut laptop).await;
     production.release().await;
-    assert!(matches!(store.acquire(&routes, lease).await.unwrap(), Acquisition::Owned(_)));
+    assert!(matches!(store.acquire(&routes, lease, &RouteReport::default()).await.unwrap(), Acquisition::Owned(_)));
     complete(&mut laptop).await;
     assert_eq!(number(&mut conn, EXPIRABLE).await, 2000);
 

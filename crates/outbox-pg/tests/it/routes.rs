@@ -3,7 +3,7 @@
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use outbox_core::{Acquisition, Filter, Lane, Ownership, ReadRequest, Routes, Store, StoreErrorKind};
+use outbox_core::{Acquisition, Filter, Lane, Ownership, ReadRequest, RouteReport, Routes, Store, StoreErrorKind};
 use outbox_fixtures::tier::workload;
 use outbox_pg::{PgConfig, PgStore};
 use outbox_testkit::services::postgres::Options;
@@ -30,7 +30,8 @@ fn store(url: &str) -> Arc<PgStore> {
 }
 
 async fn lane(store: &PgStore, routes: &Routes, name: &str) -> Box<dyn Lane> {
-    let owned = store.acquire(&routes.selection(name).unwrap(), LEASE).await.unwrap().owned().unwrap();
+    let owned =
+        store.acquire(&routes.selection(name).unwrap(), LEASE, &RouteReport::default()).await.unwrap().owned().unwrap();
     store.open_lane(&owned).await.unwrap()
 }
 
@@ -81,7 +82,12 @@ async fn ids_far_above_sequence_value_are_read() {
     let database = Database::migrated("above_sequence");
     let mut conn = database.connect().await;
     let store = store(database.url());
-    let owned = store.acquire(&routes().selection("carts").unwrap(), LEASE).await.unwrap().owned().unwrap();
+    let owned = store
+        .acquire(&routes().selection("carts").unwrap(), LEASE, &RouteReport::default())
+        .await
+        .unwrap()
+        .owned()
+        .unwrap();
     let mut read = Vec::new();
     for above in [150_000, 10_000_000, i64::MAX - 100] {
         let restart = format!("ALTER SEQUENCE outbox.events_id_seq RESTART {above}");
@@ -139,13 +145,15 @@ async fn different_route_configurations_are_never_active_together() {
             let (store, routes) = (Arc::clone(store), lists[(index + round) % 2].clone());
             for name in ["carts", "rest"] {
                 let (store, selection) = (Arc::clone(&store), routes.selection(name).unwrap());
-                claims.spawn(async move { (Arc::clone(&store), store.acquire(&selection, LEASE).await.unwrap()) });
+                claims.spawn(async move {
+                    (Arc::clone(&store), store.acquire(&selection, LEASE, &RouteReport::default()).await.unwrap())
+                });
             }
         }
         // Keep every relay that joined, even without buckets, because it may acquire some later.
         let joined = |(store, won)| match won {
             Acquisition::Owned(ownership) => Some((store, ownership)),
-            Acquisition::Lost | Acquisition::OtherRoutes { .. } | Acquisition::OtherDestination { .. } => None,
+            Acquisition::Lost | Acquisition::Standby { .. } => None,
         };
         let owned: Vec<(Arc<PgStore>, Ownership)> = claims.join_all().await.into_iter().filter_map(joined).collect();
         let of_first = owned.iter().filter(|(_, owned)| *owned.selection.routes() == lists[0]).count();
@@ -171,13 +179,14 @@ async fn relay_stays_on_standby_if_it_cannot_parse_the_active_route_configuratio
     let database = Database::migrated("unreadable");
     let (first, second) = (store(database.url()), store(database.url()));
     let routes = routes();
-    first.acquire(&routes.selection("carts").unwrap(), LEASE).await.unwrap().owned().unwrap();
+    first.acquire(&routes.selection("carts").unwrap(), LEASE, &RouteReport::default()).await.unwrap().owned().unwrap();
     let mut conn = database.connect().await;
     // Simulate a format written by a newer version.
     run(&mut conn, "UPDATE outbox.config_in_force SET routes = '{\"of\": \"the future\"}'").await.unwrap();
     let other = Routes::everything("all");
-    let waits = second.acquire(&other.selection("all").unwrap(), LEASE).await.unwrap();
-    assert_eq!(waits, Acquisition::OtherRoutes { in_force: None });
+    let waits = second.acquire(&other.selection("all").unwrap(), LEASE, &RouteReport::default()).await.unwrap();
+    let difference = "this version cannot read the active route configuration".to_owned();
+    assert_eq!(waits, Acquisition::Standby { difference, is_paused: false });
 }
 
 #[tokio::test]
@@ -185,7 +194,7 @@ async fn too_low_max_connections_is_rejected_with_required_minimum() {
     let database = Database::migrated("too_few");
     let store = PgStore::new(&PgConfig::new(database.url()).with_max_connections(5), "test").unwrap();
     let routes = routes();
-    let error = store.acquire(&routes.selection("rest").unwrap(), LEASE).await.unwrap_err();
+    let error = store.acquire(&routes.selection("rest").unwrap(), LEASE, &RouteReport::default()).await.unwrap_err();
     assert_eq!(error.kind(), StoreErrorKind::Unprepared);
     let expected = "max_connections: must be at least 6 for 2 routes (three for each), got 5";
     assert_eq!(error.to_string(), expected);

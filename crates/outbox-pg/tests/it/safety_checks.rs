@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use outbox_core::{Selection, Store as _, StoreErrorKind};
+use outbox_core::{RouteReport, Selection, Store as _, StoreErrorKind};
 use outbox_pg::{PgConfig, PgStore};
 use sqlx::{Connection as _, Executor as _, PgConnection};
 
@@ -15,13 +15,33 @@ async fn route_cannot_be_acquired_under_a_new_name_until_it_is_released_under_th
     let database = Database::migrated("refusals_routes");
     let store = PgStore::new(&PgConfig::new(database.url()), "one").unwrap();
     let other = PgStore::new(&PgConfig::new(database.url()), "two").unwrap();
-    let owned =
-        store.acquire(&Selection::everything("orders"), LEASE).await.unwrap().owned().expect("the route is unowned");
-    assert_eq!(other.acquire(&Selection::everything("renamed"), LEASE).await.unwrap().owned(), None);
-    assert_eq!(other.acquire(&Selection::everything("orders"), LEASE).await.unwrap().owned(), None);
+    let owned = store
+        .acquire(&Selection::everything("orders"), LEASE, &RouteReport::default())
+        .await
+        .unwrap()
+        .owned()
+        .expect("the route is unowned");
+    assert_eq!(
+        other.acquire(&Selection::everything("renamed"), LEASE, &RouteReport::default()).await.unwrap().owned(),
+        None
+    );
+    assert_eq!(
+        other.acquire(&Selection::everything("orders"), LEASE, &RouteReport::default()).await.unwrap().owned(),
+        None
+    );
     store.release(&owned).await.unwrap();
-    assert!(other.acquire(&Selection::everything("renamed"), LEASE).await.unwrap().owned().is_some());
-    assert_eq!(store.acquire(&Selection::everything("orders"), LEASE).await.unwrap().owned(), None);
+    assert!(
+        other
+            .acquire(&Selection::everything("renamed"), LEASE, &RouteReport::default())
+            .await
+            .unwrap()
+            .owned()
+            .is_some()
+    );
+    assert_eq!(
+        store.acquire(&Selection::everything("orders"), LEASE, &RouteReport::default()).await.unwrap().owned(),
+        None
+    );
 }
 
 #[tokio::test]
@@ -29,8 +49,12 @@ async fn opening_a_lane_fails_if_the_id_sequence_caches_values_or_row_level_secu
     let database = Database::migrated("refusals_reader");
     let mut admin = PgConnection::connect(database.url()).await.unwrap();
     let store = PgStore::new(&PgConfig::new(database.url()), "one").unwrap();
-    let owned =
-        store.acquire(&Selection::everything("orders"), LEASE).await.unwrap().owned().expect("the route is unowned");
+    let owned = store
+        .acquire(&Selection::everything("orders"), LEASE, &RouteReport::default())
+        .await
+        .unwrap()
+        .owned()
+        .expect("the route is unowned");
     assert!(store.open_lane(&owned).await.is_ok());
 
     admin.execute("ALTER SEQUENCE outbox.events_id_seq CACHE 10").await.unwrap();
@@ -61,7 +85,7 @@ async fn constraint_violation_error_omits_the_values_of_the_rejected_row() {
     let mut admin = PgConnection::connect(database.url()).await.unwrap();
     admin.execute("ALTER TABLE outbox.relays ADD CONSTRAINT house_rule CHECK (version = '')").await.unwrap();
     let store = PgStore::new(&PgConfig::new(database.url()), "hunter2").unwrap();
-    let error = store.acquire(&Selection::everything("orders"), LEASE).await.unwrap_err();
+    let error = store.acquire(&Selection::everything("orders"), LEASE, &RouteReport::default()).await.unwrap_err();
     let mut shown = format!("{error} {error:?} {error:#?}");
     let mut cause = std::error::Error::source(&error);
     while let Some(source) = cause {

@@ -61,27 +61,21 @@ impl Acquirer<'_> {
 
         while !shutdown.is_cancelled() {
             let sent_at = Instant::now();
-            self.set_report(sent_at);
+            let report = self.route_report(sent_at);
             self.reporter.record_heartbeat(sent_at);
 
             // This shows a process with many outboxes that the route still has work in progress. It stays set after a
             // success, because the route then waits for the store to open its reader.
             self.reporter.set_awaits_store(true);
-            let Some(response) = self.request_buckets(shutdown).await else { break };
+            let Some(response) = self.request_buckets(&report, shutdown).await else { break };
 
             match response {
                 Ok(Acquisition::Owned(ownership)) => {
                     self.reporter.clear_standby();
                     return Some(Acquired { ownership, sent_at });
                 }
-                Ok(Acquisition::OtherRoutes { in_force }) => {
-                    let difference = match in_force {
-                        Some(in_force) => self.selection.routes().difference(&in_force),
-                        None => "this version cannot read the active route configuration".to_owned(),
-                    };
-                    self.stand_by(difference, &mut standby_log, &mut health_checks, sent_at);
-                }
-                Ok(Acquisition::OtherDestination { difference }) => {
+                Ok(Acquisition::Standby { difference, is_paused }) => {
+                    self.reporter.replace_paused(is_paused);
                     self.stand_by(difference, &mut standby_log, &mut health_checks, sent_at);
                 }
                 // This relay has no lease that it could lose, so it simply tries again.
@@ -96,8 +90,8 @@ impl Acquirer<'_> {
         None
     }
 
-    /// Gives the store the route's report, which it saves with the next request.
-    fn set_report(&self, now: Instant) {
+    /// Returns the report that the store saves with a request.
+    fn route_report(&self, now: Instant) -> RouteReport {
         let mut report = RouteReport::default();
 
         // The other relays learn from this whether this one can deliver.
@@ -107,12 +101,16 @@ impl Acquirer<'_> {
         let no_condition = Condition::default();
         ReportDetails::new(self.executor, self.problems, now).add_to(&mut report, &no_condition, now);
 
-        self.executor.store.set_report(&self.executor.config.name, report);
+        report
     }
 
     /// Asks the store for buckets once. Returns `None` if a shutdown has given up on the response.
-    async fn request_buckets(&mut self, shutdown: &CancellationToken) -> Option<StoreResult<Acquisition>> {
-        let mut acquiring = self.executor.store.acquire(self.selection, self.executor.config.lease);
+    async fn request_buckets(
+        &mut self,
+        report: &RouteReport,
+        shutdown: &CancellationToken,
+    ) -> Option<StoreResult<Acquisition>> {
+        let mut acquiring = self.executor.store.acquire(self.selection, self.executor.config.lease, report);
         let response = tokio::select! {
             result = &mut acquiring => Some(result),
             // Wait for the call even on shutdown. If it were dropped, it could still acquire buckets that are never
@@ -138,7 +136,6 @@ impl Acquirer<'_> {
         }
 
         self.reporter.set_standby(difference);
-        self.reporter.replace_paused(self.executor.store.is_paused(&self.executor.config.name));
 
         self.start_health_check_if_due(health_checks);
         self.report_standby_health();

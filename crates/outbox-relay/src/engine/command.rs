@@ -7,8 +7,8 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use outbox_core::{
-    Acquisition, Buckets, Condition, Confirmed, Lane, Outcome, Ownership, Peers, PublishError, ReadBatch, ReadRequest,
-    Renewal, RetryState, StoreError, SweepPage, WriteBack, WriteBackStatus,
+    Acquisition, Buckets, Condition, Confirmed, Lane, Outcome, Ownership, PublishError, ReadBatch, ReadRequest,
+    Renewal, RetryState, RouteReport, StoreError, SweepPage, WriteBack, WriteBackStatus,
 };
 use tokio::sync::OwnedMutexGuard;
 use tokio::time::Instant;
@@ -25,8 +25,8 @@ pub(super) type LockedIds = Vec<i64>;
 /// One call to the store or the publisher, which the executor runs in its own task.
 #[derive(Debug)]
 pub(super) enum Command {
-    /// Renews the lease, and stores the route's condition with it for operators to see.
-    RenewLease { ownership: Arc<Ownership>, condition: Condition },
+    /// Renews the lease, and stores the route's condition and report with it.
+    RenewLease { ownership: Arc<Ownership>, condition: Condition, report: Box<RouteReport> },
     /// Adds free buckets to the ownership.
     AcquireBuckets { ownership: Arc<Ownership> },
     /// Releases the buckets that have been split off the relay's ownership.
@@ -74,7 +74,7 @@ pub(super) enum ReadKind {
 /// The result of a [`Command`]. The variants of both are in the same order.
 #[derive(Debug)]
 pub(super) enum Response {
-    LeaseRenewed { sent_at: Instant, is_paused_by_operator: bool, peers: Peers, result: StoreResult<Renewal> },
+    LeaseRenewed { sent_at: Instant, result: StoreResult<Renewal> },
     BucketsAcquired(StoreResult<Acquisition>),
     BucketsReleased(StoreResult<()>),
     CrashesReset { buckets: Buckets, result: StoreResult<()> },

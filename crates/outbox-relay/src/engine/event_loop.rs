@@ -8,7 +8,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use outbox_core::{Condition, Selection, Wakeup};
+use outbox_core::{Selection, Wakeup};
 use tokio::task::{JoinError, JoinSet};
 use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
@@ -104,11 +104,11 @@ impl<'a> EventLoop<'a> {
 
     /// Runs a command in a new task.
     fn start(&mut self, mut command: Command, now: Instant) {
-        // A lease renewal also stores the route's condition and report. The pipeline cannot tell whether the wakeup
-        // source is listening, so that is filled in here.
-        if let Command::RenewLease { condition, .. } = &mut command {
+        // A lease renewal also stores the route's condition and report. What the pipeline cannot tell, such as whether
+        // the wakeup source is listening, is filled in here.
+        if let Command::RenewLease { condition, report, .. } = &mut command {
             condition.listener_up = self.wakeups.is_listening();
-            self.set_report(condition, now);
+            self.report_details.add_to(report, condition, now);
         }
         if command.is_forward_read() {
             self.on_forward_read_started();
@@ -123,13 +123,6 @@ impl<'a> EventLoop<'a> {
         if let Some(tracker) = &mut self.idle_tracker {
             tracker.record_read_start();
         }
-    }
-
-    /// Gives the store the route's report, which it saves with the next renewal.
-    fn set_report(&mut self, condition: &Condition, now: Instant) {
-        let mut report = self.pipeline.route_report();
-        self.report_details.add_to(&mut report, condition, now);
-        self.executor.store.set_report(&self.executor.config.name, report);
     }
 
     fn next_deadline(&self, idle_deadline: Option<Instant>, now: Instant) -> Instant {

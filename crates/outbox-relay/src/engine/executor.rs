@@ -49,14 +49,8 @@ impl Executor {
         let started = Instant::now();
 
         match command {
-            Command::RenewLease { ownership, condition } => {
-                let result = store.renew(&ownership, &condition).await;
-                Response::LeaseRenewed {
-                    sent_at: started,
-                    is_paused_by_operator: store.is_paused(route),
-                    peers: store.peers(route),
-                    result,
-                }
+            Command::RenewLease { ownership, condition, report } => {
+                Response::LeaseRenewed { sent_at: started, result: store.renew(&ownership, &condition, &report).await }
             }
 
             // The store counts the crashes of a bucket's owners as "deaths".

@@ -12,7 +12,7 @@
 use std::ops::ControlFlow::{self, Break, Continue};
 use std::sync::Arc;
 
-use outbox_core::{Acquisition, Buckets, Ownership, Renewal};
+use outbox_core::{Acquisition, Buckets, Ownership, Peers, Renewal};
 use tokio::time::Instant;
 
 use super::command::{Command, LeaseGrant, Stop, StoreResult};
@@ -37,10 +37,10 @@ pub(super) struct Lease {
 
 impl Lease {
     /// Creates the stage. `sent_at` is when the request for the ownership was sent, from which the lease is measured.
-    pub(super) fn new(cx: &mut Context<'_>, ownership: Ownership, sent_at: Instant, paused: bool) -> Self {
+    pub(super) fn new(cx: &mut Context<'_>, ownership: Ownership, sent_at: Instant) -> Self {
         let lease = Self {
+            paused: ownership.is_paused,
             owned: OwnedBuckets::new(ownership),
-            paused,
             renewal: RenewalTimer::new(sent_at, cx.now),
             rebalance: Rebalance::default(),
             crash_reset: CrashReset::new(cx.now),
@@ -113,25 +113,24 @@ impl Lease {
         must_renew.then(|| Arc::clone(self.ownership()))
     }
 
-    /// Handles the result of a renewal. `paused` is whether an operator has paused the route.
+    /// Handles the result of a renewal. If it succeeded, returns what the other relays have reported.
     pub(super) fn on_renewed(
         &mut self,
         cx: &mut Context<'_>,
         sent_at: Instant,
-        paused: bool,
         result: StoreResult<Renewal>,
-    ) -> ControlFlow<Stop> {
+    ) -> ControlFlow<Stop, Option<Peers>> {
         self.renewal.end();
 
-        let standing = match result {
-            Ok(Renewal::Held(standing)) => standing,
+        let (standing, is_paused, peers) = match result {
+            Ok(Renewal::Held { standing, is_paused, peers }) => (standing, is_paused, peers),
             Ok(Renewal::Lost) => return Break(Stop::LeaseLost),
             Err(error) => {
                 // A failed renewal delays only the next renewal. It does not start the backoff that `cx` keeps for all
                 // other calls to the store.
                 cx.reporter.report_store_error(StoreCall::Renew, &error);
                 self.renewal.back_off(cx);
-                return Continue(());
+                return Continue(None);
             }
         };
 
@@ -140,14 +139,14 @@ impl Lease {
         self.renewal.record_success(sent_at, standing.relays);
         self.rebalance.record_standing(standing);
 
-        self.update_pause(cx, paused)?;
+        self.update_pause(cx, is_paused)?;
         self.renewal.adapt_to_relays(cx);
 
         // The error of an earlier call to acquire or release buckets is obsolete, unless such a call is still open.
         if !self.rebalance.has_call_in_flight_or_to_retry() {
             cx.reporter.clear_store_error(StoreCall::Rebalance);
         }
-        Continue(())
+        Continue(Some(peers))
     }
 
     /// Follows an operator's pause of the route. Stops the pipeline when the pause ends.
@@ -185,9 +184,7 @@ impl Lease {
         let ownership = match result {
             Ok(Acquisition::Owned(ownership)) => ownership,
             Ok(Acquisition::Lost) => return Break(Stop::LeaseLost),
-            Ok(Acquisition::OtherRoutes { .. } | Acquisition::OtherDestination { .. }) => {
-                return Break(Stop::OtherRoutesActive);
-            }
+            Ok(Acquisition::Standby { .. }) => return Break(Stop::OtherRoutesActive),
             Err(error) => {
                 cx.report_and_back_off(StoreCall::Rebalance, &error);
                 return Continue(Buckets::NONE);

@@ -198,6 +198,7 @@ mod tests {
             lease: Duration::from_secs(15),
             tokens: (0..4).map(|bucket| (bucket, 1)).collect(),
             deaths: (0..4).zip(deaths).filter(|(_, deaths)| *deaths > 0).collect::<BTreeMap<_, _>>(),
+            is_paused: false,
         }
     }
 

@@ -285,8 +285,7 @@ fn build_pipeline<'a>(
         cx.queue.share_retry_budget(&tenant.shared.retrying_outboxes);
     }
 
-    let is_paused = executor.store.is_paused(&executor.config.name);
-    let lease = Lease::new(&mut cx, acquired.ownership.clone(), acquired.sent_at, is_paused);
+    let lease = Lease::new(&mut cx, acquired.ownership.clone(), acquired.sent_at);
     let dispatch = Dispatch::new(&mut cx, executor.publisher.as_ref(), destination);
 
     Pipeline::new(cx, lease, lane, dispatch, yielding)

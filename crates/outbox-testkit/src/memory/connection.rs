@@ -1,10 +1,9 @@
 //! One relay's connection to the in-memory database, which counts calls and injects faults.
 
-use std::collections::HashMap;
 use std::fmt;
 use std::sync::{Arc, Mutex};
 
-use outbox_core::{RouteReport, StoreError, StoreErrorKind};
+use outbox_core::{StoreError, StoreErrorKind};
 use tokio::time::Instant;
 use uuid::Uuid;
 
@@ -20,26 +19,11 @@ pub(super) struct Connection {
     plan: Mutex<Plan>,
     /// For a consumer, the epoch of the server from which its route reads.
     pub(super) fence: Mutex<Option<u64>>,
-    reports: Mutex<HashMap<String, RouteReport>>,
 }
 
 impl Connection {
     pub(super) fn new(database: Arc<Database>) -> Self {
-        Self {
-            owner: Uuid::now_v7(),
-            database,
-            plan: Mutex::new(Plan::default()),
-            fence: Mutex::default(),
-            reports: Mutex::default(),
-        }
-    }
-
-    pub(super) fn set_report(&self, route: &str, report: RouteReport) {
-        lock(&self.reports).insert(route.to_owned(), report);
-    }
-
-    pub(super) fn report(&self, route: &str) -> RouteReport {
-        lock(&self.reports).get(route).cloned().unwrap_or_default()
+        Self { owner: Uuid::now_v7(), database, plan: Mutex::new(Plan::default()), fence: Mutex::default() }
     }
 
     pub(super) fn script(&self, call: Call, fault: Fault) {

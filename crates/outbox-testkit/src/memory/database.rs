@@ -1,6 +1,5 @@
 //! The state shared by all relays and transactions of one memory store.
 
-use std::collections::HashSet;
 use std::sync::Mutex;
 use std::time::{Duration, SystemTime};
 
@@ -15,7 +14,6 @@ pub(super) struct Database {
     tables: Mutex<Tables>,
     /// How far the database clock is ahead of Tokio's.
     clock_offset: Mutex<Duration>,
-    paused_routes: Mutex<HashSet<String>>,
     /// The creation time on both clocks, used to convert an `Instant` to a `SystemTime`.
     created: (Instant, SystemTime),
     changed: watch::Sender<()>,
@@ -26,7 +24,6 @@ impl Database {
         Self {
             tables: Mutex::new(Tables::default()),
             clock_offset: Mutex::new(Duration::ZERO),
-            paused_routes: Mutex::default(),
             created: (Instant::now(), SystemTime::now()),
             changed: watch::Sender::new(()),
         }
@@ -48,19 +45,6 @@ impl Database {
     pub(super) fn skip_time(&self, by: Duration) {
         *lock(&self.clock_offset) += by;
         self.notify();
-    }
-
-    pub(super) fn set_paused(&self, route: &str, paused: bool) {
-        let mut routes = lock(&self.paused_routes);
-        if paused {
-            routes.insert(route.to_owned());
-        } else {
-            routes.remove(route);
-        }
-    }
-
-    pub(super) fn is_paused(&self, route: &str) -> bool {
-        lock(&self.paused_routes).contains(route)
     }
 
     /// Runs a statement atomically and notifies subscribers.

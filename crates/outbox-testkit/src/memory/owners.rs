@@ -1,6 +1,6 @@
 //! Route membership, leases and bucket ownership. Each method is one atomic statement.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use outbox_core::{
@@ -15,6 +15,8 @@ pub(super) struct Owners {
     routes: BTreeMap<String, Route>,
     /// Incremented on each join, to order relays by seniority.
     joined: u64,
+    /// The routes that an operator has paused.
+    paused: BTreeSet<String>,
 }
 
 #[derive(Debug, Default)]
@@ -63,6 +65,17 @@ impl Route {
         let has_yielded = self.members.get(&ownership.owner).is_some_and(|member| member.report.has_yielded);
         let share = if has_yielded { 0 } else { fair_share(sharing.len(), before, ownership.tokens.len()) };
         Standing { relays, share, free }
+    }
+
+    /// Standby relays are not recorded, so the result covers only relays with the same routes.
+    fn peers(&self, own: Uuid, now: Instant) -> Peers {
+        let mut peers = Peers::default();
+        for (id, member) in &self.members {
+            if *id != own && member.lease_end > now {
+                peers.add(&member.report);
+            }
+        }
+        peers
     }
 
     fn free<'a>(&'a self, ownership: &'a Ownership, now: Instant) -> impl Iterator<Item = u16> + 'a {
@@ -134,6 +147,11 @@ impl Owners {
         owners.into_iter().find(|other| *other != routes).cloned()
     }
 
+    fn standby(&self, selection: &Selection, in_force: &Routes) -> Acquisition {
+        let difference = selection.routes().difference(in_force);
+        Acquisition::Standby { difference, is_paused: self.paused.contains(selection.name()) }
+    }
+
     /// Joins the route and takes free buckets. If the relay is already a member, it is treated as restarted.
     pub(super) fn acquire(
         &mut self,
@@ -144,8 +162,9 @@ impl Owners {
         now: Instant,
     ) -> Acquisition {
         if let Some(in_force) = self.conflicting_routes(selection.routes(), now) {
-            return Acquisition::OtherRoutes { in_force: Some(in_force) };
+            return self.standby(selection, &in_force);
         }
+        let is_paused = self.paused.contains(selection.name());
         self.joined += 1;
         let route = self.routes.entry(selection.name().to_owned()).or_default();
         if route.buckets.is_empty() {
@@ -155,14 +174,20 @@ impl Owners {
         let (joined, routes) = (self.joined, selection.routes().clone());
         let member = Member { lease_end: now + lease, joined, started_at: now, shares_until: None, routes, report };
         route.members.insert(owner, member);
-        let joining =
-            Ownership { selection: selection.clone(), owner, lease, tokens: BTreeMap::new(), deaths: BTreeMap::new() };
+        let joining = Ownership {
+            selection: selection.clone(),
+            owner,
+            lease,
+            tokens: BTreeMap::new(),
+            deaths: BTreeMap::new(),
+            is_paused,
+        };
         route.take(joining, now)
     }
 
     pub(super) fn take_more(&mut self, ownership: &Ownership, now: Instant) -> Acquisition {
         if let Some(in_force) = self.conflicting_routes(ownership.selection.routes(), now) {
-            return Acquisition::OtherRoutes { in_force: Some(in_force) };
+            return self.standby(&ownership.selection, &in_force);
         }
         match self.member(ownership) {
             Some(route) => route.take(ownership.clone(), now),
@@ -191,18 +216,9 @@ impl Owners {
                 member.shares_until = Some(now + ownership.lease / 2);
             }
         }
-        Renewal::Held(route.standing(ownership, now))
-    }
-
-    /// Standby relays are not recorded, so the result covers only relays with the same routes.
-    pub(super) fn peers(&self, route: &str, own: Uuid, now: Instant) -> Peers {
-        let mut peers = Peers::default();
-        for (id, member) in self.routes.get(route).into_iter().flat_map(|route| &route.members) {
-            if *id != own && member.lease_end > now {
-                peers.add(&member.report);
-            }
-        }
-        peers
+        let standing = route.standing(ownership, now);
+        let peers = route.peers(ownership.owner, now);
+        Renewal::Held { standing, is_paused: self.paused.contains(ownership.route()), peers }
     }
 
     pub(super) fn give_back(&mut self, ownership: &Ownership, buckets: Buckets) {
@@ -238,6 +254,14 @@ impl Owners {
     /// The highest count of consecutive unclean exits among the route's buckets.
     pub(super) fn deaths(&self, route: &str) -> u32 {
         self.routes.get(route).and_then(|route| route.deaths.values().copied().max()).unwrap_or(0)
+    }
+
+    pub(super) fn set_paused(&mut self, route: &str, paused: bool) {
+        if paused {
+            self.paused.insert(route.to_owned());
+        } else {
+            self.paused.remove(route);
+        }
     }
 
     pub(super) fn age_relays(&mut self, route: &str) {

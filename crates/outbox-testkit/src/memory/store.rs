@@ -5,7 +5,7 @@ use std::time::{Duration, SystemTime};
 
 use async_trait::async_trait;
 use outbox_core::{
-    Acquisition, Buckets, Condition, Confirmed, Event, EventId, Lane, Ownership, Peers, Promotion, Renewal, RetryState,
+    Acquisition, Buckets, Condition, Confirmed, Event, EventId, Lane, Ownership, Promotion, Renewal, RetryState,
     RouteReport, Routes, Selection, Store, StoreError, StoreErrorKind, WriteBack, WriteBackStatus,
 };
 use tokio::time::Instant;
@@ -156,7 +156,7 @@ impl MemoryStore {
 
     /// Pauses or resumes a route on all relays, as an operator would.
     pub fn set_paused(&self, route: &str, paused: bool) {
-        self.connection.database.set_paused(route, paused);
+        self.statement(|tables, _| tables.owners.set_paused(route, paused));
     }
 
     /// Makes every relay of the route eligible for its share of the buckets, skipping the wait for newly joined relays.
@@ -274,31 +274,28 @@ impl Default for MemoryStore {
 
 #[async_trait]
 impl Store for MemoryStore {
-    async fn acquire(&self, route: &Selection, lease: Duration) -> Result<Acquisition, StoreError> {
+    async fn acquire(
+        &self,
+        route: &Selection,
+        lease: Duration,
+        report: &RouteReport,
+    ) -> Result<Acquisition, StoreError> {
         let owner = self.connection.owner;
-        let report = self.connection.report(route.name());
-        self.connection.call(Call::Acquire, |tables, now| tables.owners.acquire(route, owner, lease, report, now)).await
-    }
-
-    fn is_paused(&self, route: &str) -> bool {
-        self.connection.database.is_paused(route)
-    }
-
-    fn set_report(&self, route: &str, report: RouteReport) {
-        self.connection.set_report(route, report);
-    }
-
-    fn peers(&self, route: &str) -> Peers {
-        self.connection.database.query(|tables, now| tables.owners.peers(route, self.connection.owner, now))
+        let work = |tables: &mut Tables, now| tables.owners.acquire(route, owner, lease, report.clone(), now);
+        self.connection.call(Call::Acquire, work).await
     }
 
     async fn take_more(&self, ownership: &Ownership) -> Result<Acquisition, StoreError> {
         self.connection.call(Call::TakeMore, |tables, now| tables.owners.take_more(ownership, now)).await
     }
 
-    async fn renew(&self, ownership: &Ownership, _condition: &Condition) -> Result<Renewal, StoreError> {
-        let report = self.connection.report(ownership.route());
-        self.connection.call(Call::Renew, |tables, now| tables.owners.renew(ownership, report, now)).await
+    async fn renew(
+        &self,
+        ownership: &Ownership,
+        _condition: &Condition,
+        report: &RouteReport,
+    ) -> Result<Renewal, StoreError> {
+        self.connection.call(Call::Renew, |tables, now| tables.owners.renew(ownership, report.clone(), now)).await
     }
 
     async fn give_back(&self, ownership: &Ownership, buckets: Buckets) -> Result<(), StoreError> {

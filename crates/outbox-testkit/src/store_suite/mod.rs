@@ -23,8 +23,8 @@ use std::time::{Duration, SystemTime};
 
 use async_trait::async_trait;
 use outbox_core::{
-    Claimed, Confirmed, EventId, Lane, NewEvent, Ownership, Payload, ReadBatch, ReadRequest, ReadScope, Selection,
-    Store, Unwanted,
+    Claimed, Confirmed, EventId, Lane, NewEvent, Ownership, Payload, ReadBatch, ReadRequest, ReadScope, RouteReport,
+    Selection, Store, Unwanted,
 };
 
 /// Provides a fresh outbox for one check. A panic in these methods is a harness failure, not a store failure.
@@ -264,7 +264,7 @@ async fn acquire(store: &dyn Store) -> Ownership {
 }
 
 async fn try_acquire(store: &dyn Store) -> Option<Ownership> {
-    store.acquire(&Selection::everything(ROUTE), LEASE).await.expect("acquire failed").owned()
+    store.acquire(&Selection::everything(ROUTE), LEASE, &RouteReport::default()).await.expect("acquire failed").owned()
 }
 
 async fn open(store: &dyn Store, ownership: &Ownership) -> Box<dyn Lane> {

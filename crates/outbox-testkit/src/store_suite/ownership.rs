@@ -4,8 +4,8 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use outbox_core::{
-    Acquisition, Buckets, Change, Claimed, Condition, Ownership, ReadRequest, Renewal, Selection, Standing, Store,
-    WriteBack, WriteBackStatus,
+    Acquisition, Buckets, Change, Claimed, Condition, Ownership, ReadRequest, Renewal, RouteReport, Selection,
+    Standing, Store, WriteBack, WriteBackStatus,
 };
 use tokio::sync::Barrier;
 use tokio::task::JoinSet;
@@ -61,15 +61,15 @@ fn assert_disjoint(members: &[(Arc<dyn Store>, Ownership)]) {
 
 /// Joins the route. The returned ownership may have no buckets.
 async fn join(store: &dyn Store) -> Ownership {
-    match store.acquire(&Selection::everything(ROUTE), LEASE).await.expect("acquire failed") {
+    match store.acquire(&Selection::everything(ROUTE), LEASE, &RouteReport::default()).await.expect("acquire failed") {
         Acquisition::Owned(ownership) => ownership,
         other => panic!("the relay did not join: {other:?}"),
     }
 }
 
 async fn standing(store: &dyn Store, ownership: &Ownership) -> Standing {
-    match store.renew(ownership, &Condition::default()).await.expect("renew failed") {
-        Renewal::Held(standing) => standing,
+    match store.renew(ownership, &Condition::default(), &RouteReport::default()).await.expect("renew failed") {
+        Renewal::Held { standing, .. } => standing,
         Renewal::Lost => panic!("lease lost: {ownership:?}"),
     }
 }
@@ -263,19 +263,22 @@ pub async fn expired_lease_allows_takeover(harness: &dyn StoreHarness) {
     assert_eq!(event_ids(&events), inserted[3..]);
     assert!(events.iter().all(|event| event.retrying.is_none()), "a takeover must not use attempts");
     assert!(
-        !first.renew(&before, &Condition::default()).await.expect("renew failed").is_held(),
+        !first.renew(&before, &Condition::default(), &RouteReport::default()).await.expect("renew failed").is_held(),
         "a lost lease must not be renewed"
     );
-    assert!(second.renew(&now, &Condition::default()).await.expect("renew failed").is_held());
+    assert!(second.renew(&now, &Condition::default(), &RouteReport::default()).await.expect("renew failed").is_held());
 }
 
 /// Renewing an expired lease atomically either restores the ownership or reports it as lost.
 pub async fn renewal_extends_lease_or_reports_loss(harness: &dyn StoreHarness) {
     let (first, second) = (harness.relay().await, harness.relay().await);
     let ownership = acquire(&*first).await;
-    assert!(first.renew(&ownership, &Condition::default()).await.expect("renew failed").is_held());
+    assert!(
+        first.renew(&ownership, &Condition::default(), &RouteReport::default()).await.expect("renew failed").is_held()
+    );
     harness.end_leases(ROUTE).await;
-    let extended = first.renew(&ownership, &Condition::default()).await.expect("renew failed").is_held();
+    let extended =
+        first.renew(&ownership, &Condition::default(), &RouteReport::default()).await.expect("renew failed").is_held();
     let taken = try_acquire(&*second).await;
     assert_ne!(extended, taken.is_some(), "the renewal returned {extended}, the other relay got {taken:?}");
 
@@ -283,7 +286,13 @@ pub async fn renewal_extends_lease_or_reports_loss(harness: &dyn StoreHarness) {
     let third = harness.relay().await;
     acquire(&*third).await;
     for _ in 0..2 {
-        assert!(!first.renew(&ownership, &Condition::default()).await.expect("renew failed").is_held());
+        assert!(
+            !first
+                .renew(&ownership, &Condition::default(), &RouteReport::default())
+                .await
+                .expect("renew failed")
+                .is_held()
+        );
     }
 }
 
@@ -303,7 +312,7 @@ pub async fn release_allows_immediate_takeover_without_using_attempts(harness: &
     assert!(events.iter().all(|event| event.retrying.is_none()));
     assert_eq!(harness.retries().await, []);
     assert!(
-        !first.renew(&before, &Condition::default()).await.expect("renew failed").is_held(),
+        !first.renew(&before, &Condition::default(), &RouteReport::default()).await.expect("renew failed").is_held(),
         "a released lease must not be renewed"
     );
 }
@@ -350,7 +359,7 @@ pub async fn former_owner_cannot_release_route(harness: &dyn StoreHarness) {
     let now = acquire(&*second).await;
     first.release(&stale).await.expect("releasing a lost lease must not fail");
     assert!(try_acquire(&*first).await.is_none());
-    assert!(second.renew(&now, &Condition::default()).await.expect("renew failed").is_held());
+    assert!(second.renew(&now, &Condition::default(), &RouteReport::default()).await.expect("renew failed").is_held());
 }
 
 /// Each bucket counts the consecutive owners that stopped without releasing it. The count is reset when an owner
@@ -358,7 +367,7 @@ pub async fn former_owner_cannot_release_route(harness: &dyn StoreHarness) {
 pub async fn unclean_exits_are_counted_until_release_or_reset(harness: &dyn StoreHarness) {
     let relay = harness.relay().await;
     let mut owned = acquire(&*relay).await;
-    assert!(relay.renew(&owned, &Condition::default()).await.expect("renew failed").is_held());
+    assert!(relay.renew(&owned, &Condition::default(), &RouteReport::default()).await.expect("renew failed").is_held());
     for expected in 0..3 {
         assert_eq!(deaths(&owned), [expected; Buckets::COUNT]);
         harness.end_leases(ROUTE).await;

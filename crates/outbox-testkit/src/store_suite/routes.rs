@@ -4,7 +4,7 @@ use std::sync::Arc;
 
 use outbox_core::{
     Acquisition, Claimed, Condition, EventId, Filter, Lane, NewEvent, Ownership, Payload, ReadRequest, ReadScope,
-    Routes, Store,
+    RouteReport, Routes, Store,
 };
 
 use super::reading::{read_keys, sweep_all};
@@ -28,7 +28,7 @@ fn two_routes() -> Routes {
 
 async fn try_acquire(store: &dyn Store, routes: &Routes, name: &str) -> Acquisition {
     let selection = routes.selection(name).expect("the route exists");
-    store.acquire(&selection, LEASE).await.expect("acquire failed")
+    store.acquire(&selection, LEASE, &RouteReport::default()).await.expect("acquire failed")
 }
 
 async fn acquire(store: &dyn Store, routes: &Routes, name: &str) -> Ownership {
@@ -233,12 +233,16 @@ pub async fn routes_are_owned_independently(harness: &dyn StoreHarness) {
     let orders = acquire(&*second, &routes, "orders").await;
     assert_eq!(try_acquire(&*first, &routes, "orders").await.owned(), None, "another relay owns every bucket");
     assert!(
-        first.renew(&carts, &Condition::default()).await.expect("renew failed").is_held()
-            && second.renew(&orders, &Condition::default()).await.expect("renew failed").is_held()
+        first.renew(&carts, &Condition::default(), &RouteReport::default()).await.expect("renew failed").is_held()
+            && second
+                .renew(&orders, &Condition::default(), &RouteReport::default())
+                .await
+                .expect("renew failed")
+                .is_held()
     );
     first.release(&carts).await.expect("release failed");
     assert!(
-        second.renew(&orders, &Condition::default()).await.expect("renew failed").is_held(),
+        second.renew(&orders, &Condition::default(), &RouteReport::default()).await.expect("renew failed").is_held(),
         "releasing one route must not affect another"
     );
     acquire(&*second, &routes, "carts").await;
@@ -258,11 +262,18 @@ pub async fn changed_route_config_waits_for_all_releases(harness: &dyn StoreHarn
         reordered.expect("valid routes"),
         narrower.expect("valid routes"),
     ];
-    let in_force = || Acquisition::OtherRoutes { in_force: Some(routes.clone()) };
+    let standby = |own: &Routes, in_force: &Routes| Acquisition::Standby {
+        difference: own.difference(in_force),
+        is_paused: false,
+    };
     let refused = async |why: &str| {
         for other in &others {
             for (name, _) in other.iter() {
-                assert_eq!(try_acquire(&*second, other, name).await, in_force(), "{why}: {name} of {other:?}");
+                assert_eq!(
+                    try_acquire(&*second, other, name).await,
+                    standby(other, &routes),
+                    "{why}: {name} of {other:?}"
+                );
             }
         }
     };
@@ -275,8 +286,8 @@ pub async fn changed_route_config_waits_for_all_releases(harness: &dyn StoreHarn
     refused("the other one is owned").await;
     second.release(&carts).await.expect("release failed");
     acquire(&*second, &others[0], "all").await;
-    let in_force = Acquisition::OtherRoutes { in_force: Some(others[0].clone()) };
-    assert_eq!(try_acquire(&*first, &routes, "carts").await, in_force, "the former routes must now wait");
+    let waits = standby(&routes, &others[0]);
+    assert_eq!(try_acquire(&*first, &routes, "carts").await, waits, "the former routes must now wait");
 }
 
 /// A relay with different routes waits until all leases of crashed owners have expired.
@@ -287,7 +298,7 @@ pub async fn changed_route_config_waits_for_lease_expiry(harness: &dyn StoreHarn
     acquire(&*first, &routes, "orders").await;
     harness.end_leases("carts").await;
     let all = Routes::everything("all");
-    assert!(matches!(try_acquire(&*second, &all, "all").await, Acquisition::OtherRoutes { .. }));
+    assert!(matches!(try_acquire(&*second, &all, "all").await, Acquisition::Standby { .. }));
     harness.end_leases("orders").await;
     acquire(&*second, &all, "all").await;
 }

@@ -2,7 +2,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use outbox_core::{Claimed, EventId, Lane, NewEvent, Payload, ReadRequest, Routes, Selection, Store};
+use outbox_core::{Claimed, EventId, Lane, NewEvent, Payload, ReadRequest, RouteReport, Routes, Selection, Store};
 
 use super::routes::filter;
 use super::{LEASE, OpenTransaction, ROUTE, StoreHarness, event, event_ids, forward, read, settle};
@@ -29,7 +29,14 @@ async fn run(harness: &dyn StoreHarness, routes: &Routes) {
     let mut owned = Vec::new();
     for (name, _) in routes.iter() {
         let selection = routes.selection(name).expect("the route exists");
-        owned.push(store.acquire(&selection, LEASE).await.expect("acquire failed").owned().expect("the route is free"));
+        owned.push(
+            store
+                .acquire(&selection, LEASE, &RouteReport::default())
+                .await
+                .expect("acquire failed")
+                .owned()
+                .expect("the route is free"),
+        );
     }
     for seed in 1..=workload(2, 4, 12) {
         let mut readers = Vec::new();

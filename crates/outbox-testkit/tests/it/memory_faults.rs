@@ -3,8 +3,8 @@
 use std::time::Duration;
 
 use outbox_core::{
-    Condition, Confirmed, Lane, NewEvent, Ownership, Payload, ReadRequest, ReadScope, Selection, Store, StoreErrorKind,
-    Unwanted,
+    Condition, Confirmed, Lane, NewEvent, Ownership, Payload, ReadRequest, ReadScope, RouteReport, Selection, Store,
+    StoreErrorKind, Unwanted,
 };
 use outbox_testkit::memory::{Call, Fault, Hold, Inserted, MemoryStore};
 
@@ -24,7 +24,12 @@ fn forward() -> ReadRequest {
 }
 
 async fn acquire(store: &MemoryStore) -> (Ownership, Box<dyn Lane>) {
-    let ownership = store.acquire(&Selection::everything("r"), Duration::from_secs(60)).await.unwrap().owned().unwrap();
+    let ownership = store
+        .acquire(&Selection::everything("r"), Duration::from_secs(60), &RouteReport::default())
+        .await
+        .unwrap()
+        .owned()
+        .unwrap();
     let lane = store.open_lane(&ownership).await.unwrap();
     (ownership, lane)
 }
@@ -70,14 +75,28 @@ async fn simulated_database_outage_affects_only_one_relay() {
     let store = MemoryStore::new();
     let other = store.another_relay();
     store.set_down(StoreErrorKind::Unavailable);
-    store.acquire(&Selection::everything("r"), Duration::from_secs(60)).await.unwrap_err();
+    store.acquire(&Selection::everything("r"), Duration::from_secs(60), &RouteReport::default()).await.unwrap_err();
     let (ownership, _) = acquire(&other).await;
     assert_eq!(ownership.owner, other.owner_id());
     assert_eq!(store.view(|view| view.owner("r")), Some(other.owner_id()));
     store.set_up();
-    assert!(store.acquire(&Selection::everything("r"), Duration::from_secs(60)).await.unwrap().owned().is_none());
+    assert!(
+        store
+            .acquire(&Selection::everything("r"), Duration::from_secs(60), &RouteReport::default())
+            .await
+            .unwrap()
+            .owned()
+            .is_none()
+    );
     store.skip_time(Duration::from_secs(61));
-    assert!(store.acquire(&Selection::everything("r"), Duration::from_secs(60)).await.unwrap().owned().is_some());
+    assert!(
+        store
+            .acquire(&Selection::everything("r"), Duration::from_secs(60), &RouteReport::default())
+            .await
+            .unwrap()
+            .owned()
+            .is_some()
+    );
 }
 
 #[tokio::test]
@@ -117,6 +136,6 @@ async fn wait_until_returns_once_predicate_holds() {
     seen.await.unwrap();
     store.script(Call::Renew, Fault::Delay(Duration::from_millis(1)));
     let (ownership, _) = acquire(&store).await;
-    assert!(store.renew(&ownership, &Condition::default()).await.unwrap().is_held());
+    assert!(store.renew(&ownership, &Condition::default(), &RouteReport::default()).await.unwrap().is_held());
     store.wait_until(|view| view.calls(Call::Renew) == 1).await;
 }

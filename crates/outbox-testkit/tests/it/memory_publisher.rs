@@ -4,7 +4,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use outbox_core::{
-    Capabilities, Envelope, ErrorKind, NewEvent, Payload, PublishReport, Publisher, ReadRequest, Selection,
+    Capabilities, Envelope, ErrorKind, NewEvent, Payload, PublishReport, Publisher, ReadRequest, RouteReport, Selection,
 };
 use outbox_core::{ReadScope, Store, Unwanted};
 use outbox_testkit::memory::{Hold, MemoryPublisher, MemoryStore, Scripted};
@@ -15,7 +15,12 @@ async fn envelopes(aggregates: &[&str]) -> Vec<Envelope> {
     for aggregate in aggregates {
         store.insert(&NewEvent::new("order", *aggregate, "x", Payload::raw_json("{}")));
     }
-    let ownership = store.acquire(&Selection::everything("r"), Duration::from_secs(60)).await.unwrap().owned().unwrap();
+    let ownership = store
+        .acquire(&Selection::everything("r"), Duration::from_secs(60), &RouteReport::default())
+        .await
+        .unwrap()
+        .owned()
+        .unwrap();
     let request = ReadRequest {
         scope: ReadScope::Forward,
         max_events: 100,

@@ -5,9 +5,8 @@ use std::time::{Duration, Instant};
 
 use async_trait::async_trait;
 use outbox_core::{
-    Acquisition, Buckets, Claimed, Condition, Confirmed, EventId, Lane, Ownership, Peers, Promotion, ReadBatch,
-    ReadRequest, Renewal, RetryState, RouteReport, Routes, Selection, Store, StoreError, SweepPage, WriteBack,
-    WriteBackStatus,
+    Acquisition, Buckets, Claimed, Condition, Confirmed, EventId, Lane, Ownership, Promotion, ReadBatch, ReadRequest,
+    Renewal, RetryState, RouteReport, Routes, Selection, Store, StoreError, SweepPage, WriteBack, WriteBackStatus,
 };
 use outbox_pg::{PgConfig, PgStore};
 use sqlx::{Connection as _, PgConnection};
@@ -86,20 +85,13 @@ impl FaultyStore {
 
 #[async_trait]
 impl Store for FaultyStore {
-    fn is_paused(&self, route: &str) -> bool {
-        self.inner.is_paused(route)
-    }
-
-    fn set_report(&self, route: &str, report: RouteReport) {
-        self.inner.set_report(route, report);
-    }
-
-    fn peers(&self, route: &str) -> Peers {
-        self.inner.peers(route)
-    }
-
-    async fn acquire(&self, route: &Selection, lease: Duration) -> Result<Acquisition, StoreError> {
-        self.inner.acquire(route, lease).await
+    async fn acquire(
+        &self,
+        route: &Selection,
+        lease: Duration,
+        report: &RouteReport,
+    ) -> Result<Acquisition, StoreError> {
+        self.inner.acquire(route, lease, report).await
     }
 
     async fn take_more(&self, ownership: &Ownership) -> Result<Acquisition, StoreError> {
@@ -110,9 +102,14 @@ impl Store for FaultyStore {
         self.inner.give_back(ownership, buckets).await
     }
 
-    async fn renew(&self, ownership: &Ownership, condition: &Condition) -> Result<Renewal, StoreError> {
+    async fn renew(
+        &self,
+        ownership: &Ownership,
+        condition: &Condition,
+        report: &RouteReport,
+    ) -> Result<Renewal, StoreError> {
         self.renewals.pass().await;
-        self.inner.renew(ownership, condition).await
+        self.inner.renew(ownership, condition, report).await
     }
 
     async fn release(&self, ownership: &Ownership) -> Result<(), StoreError> {

@@ -3,7 +3,7 @@
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
-use outbox_core::{SecretSource, Selection, Store as _};
+use outbox_core::{RouteReport, SecretSource, Selection, Store as _};
 use outbox_fixtures::certificates::{Authority, Identity, Validity};
 use outbox_fixtures::wait::until;
 use outbox_pg::{PasswordSource, PgConfig, PgStore};
@@ -61,7 +61,12 @@ async fn call_to_an_unresponsive_primary_ends_when_another_call_reaches_its_succ
         wait_until(&mut holder, "SELECT EXISTS (SELECT FROM pg_locks WHERE NOT granted)").await;
         proxy.set_upstream(format!("127.0.0.1:{}", new.port()));
         assert!(
-            store.acquire(&Selection::everything("orders"), Duration::from_secs(60)).await.unwrap().owned().is_some()
+            store
+                .acquire(&Selection::everything("orders"), Duration::from_secs(60), &RouteReport::default())
+                .await
+                .unwrap()
+                .owned()
+                .is_some()
         );
     };
     let waiting = [(1, uuid::Uuid::nil().into())];
@@ -77,13 +82,13 @@ async fn url_is_reloaded_on_every_connect_and_password_in_server_error_is_redact
     let current = Arc::clone(&url);
     let config = PgConfig::default().with_url_source(SecretSource::new(move || current.lock().unwrap().clone()));
     let (store, route) = (PgStore::new(&config, "test").unwrap(), Selection::everything("orders"));
-    let error = store.acquire(&route, Duration::from_secs(60)).await.unwrap_err();
+    let error = store.acquire(&route, Duration::from_secs(60), &RouteReport::default()).await.unwrap_err();
     assert!(
         error.to_string().contains("\"***\" does not exist") && !format!("{error:?}").contains("s3cret"),
         "{error}"
     );
     *url.lock().unwrap() = server.url();
-    assert!(store.acquire(&route, Duration::from_secs(60)).await.unwrap().owned().is_some());
+    assert!(store.acquire(&route, Duration::from_secs(60), &RouteReport::default()).await.unwrap().owned().is_some());
 }
 
 #[tokio::test]

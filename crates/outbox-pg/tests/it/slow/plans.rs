@@ -1,7 +1,7 @@
 //! Tests of the query plans of the relay's frequent statements under misleading table statistics, and of the number of
 //! round trips per operation.
 
-use outbox_core::{Condition, Renewal, Standing, Store as _};
+use outbox_core::{Condition, Renewal, RouteReport, Standing, Store as _};
 use outbox_fixtures::tier::is_full;
 use outbox_pg::{PgConfig, PgStore};
 use outbox_testkit::services::postgres::Options;
@@ -264,9 +264,12 @@ async fn lease_renewal_takes_one_message_and_returns_how_many_buckets_the_relay_
         let log = std::fs::read_to_string(server.log()).unwrap();
         log.lines().filter(|line| line.contains("LOG:  ") && line.contains(text)).count()
     };
-    assert!(reader.store.renew(&reader.ownership, &Condition::default()).await.unwrap().is_held());
+    assert!(
+        reader.store.renew(&reader.ownership, &Condition::default(), &RouteReport::default()).await.unwrap().is_held()
+    );
     let before = (logged("execute "), logged("statement: "));
-    let standing = reader.store.renew(&reader.ownership, &Condition::default()).await.unwrap();
-    assert_eq!(standing, Renewal::Held(Standing { relays: 1, share: 64, free: 0 }));
+    let renewal = reader.store.renew(&reader.ownership, &Condition::default(), &RouteReport::default()).await.unwrap();
+    let Renewal::Held { standing, .. } = renewal else { panic!("the lease was lost") };
+    assert_eq!(standing, Standing { relays: 1, share: 64, free: 0 });
     assert_eq!((logged("execute ") - before.0, logged("statement: ") - before.1), (0, 1));
 }

@@ -210,7 +210,8 @@ impl<'a> Pipeline<'a> {
         }
 
         if let Some(ownership) = self.lease.poll_renewal(&mut self.cx) {
-            commands.push(Command::RenewLease { ownership, condition: self.dispatch.condition(&self.cx) });
+            let condition = self.dispatch.condition(&self.cx);
+            commands.push(Command::RenewLease { ownership, condition, report: Box::new(self.route_report()) });
         }
     }
 
@@ -350,10 +351,10 @@ impl<'a> Pipeline<'a> {
         let cx = &mut self.cx;
 
         match response {
-            Response::LeaseRenewed { sent_at, is_paused_by_operator, peers, result } => {
-                let is_renewed = result.is_ok();
-                self.lease.on_renewed(cx, sent_at, is_paused_by_operator, result)?;
-                if is_renewed && self.is_running() {
+            Response::LeaseRenewed { sent_at, result } => {
+                if let Some(peers) = self.lease.on_renewed(cx, sent_at, result)?
+                    && self.is_running()
+                {
                     self.on_peers(&peers)?;
                 }
             }
@@ -439,8 +440,9 @@ impl<'a> Pipeline<'a> {
     }
 
     /// Returns the pipeline's part of the report that each lease renewal stores. The caller fills in the other fields.
-    pub(super) fn route_report(&self) -> RouteReport {
+    fn route_report(&self) -> RouteReport {
         let mut report = RouteReport::default();
+        report.is_paused = self.is_paused();
         report.locked = self.cx.reporter.locked_events() as u64;
         report.isolates_crash = self.has_crash_suspect();
         report.paused_topics = self.dispatch.paused_topic_reasons().take(RouteReport::MAX_TOPICS).collect();

@@ -12,7 +12,7 @@ use allocation_counter::{measure, opt_out};
 use async_trait::async_trait;
 use outbox_core::{
     Acquisition, Buckets, Capabilities, Condition, Confirmed, Envelope, EventId, Lane, NewEvent, Ownership, Payload,
-    Peers, Promotion, PublishError, PublishReport, Publisher, ReadBatch, ReadRequest, Receipt, Renewal, RetryState,
+    Promotion, PublishError, PublishReport, Publisher, ReadBatch, ReadRequest, Receipt, Renewal, RetryState,
     RouteReport, Routes, Selection, Store, StoreError, SweepPage, WriteBack, WriteBackStatus,
 };
 use outbox_fixtures::tier::workload;
@@ -43,28 +43,16 @@ type StoreResult<T> = Result<T, StoreError>;
 
 #[async_trait]
 impl Store for Uncounted<MemoryStore> {
-    fn is_paused(&self, route: &str) -> bool {
-        self.0.is_paused(route)
-    }
-
-    fn set_report(&self, route: &str, report: RouteReport) {
-        opt_out(|| self.0.set_report(route, report));
-    }
-
-    fn peers(&self, route: &str) -> Peers {
-        self.0.peers(route)
-    }
-
-    async fn acquire(&self, route: &Selection, lease: Duration) -> StoreResult<Acquisition> {
-        uncounted(self.0.acquire(route, lease)).await
+    async fn acquire(&self, route: &Selection, lease: Duration, report: &RouteReport) -> StoreResult<Acquisition> {
+        uncounted(self.0.acquire(route, lease, report)).await
     }
 
     async fn take_more(&self, ownership: &Ownership) -> StoreResult<Acquisition> {
         uncounted(self.0.take_more(ownership)).await
     }
 
-    async fn renew(&self, ownership: &Ownership, condition: &Condition) -> StoreResult<Renewal> {
-        uncounted(self.0.renew(ownership, condition)).await
+    async fn renew(&self, ownership: &Ownership, condition: &Condition, report: &RouteReport) -> StoreResult<Renewal> {
+        uncounted(self.0.renew(ownership, condition, report)).await
     }
 
     async fn give_back(&self, ownership: &Ownership, buckets: Buckets) -> StoreResult<()> {

@@ -215,6 +215,7 @@ async fn relay_with_its_full_share_learns_of_buckets_from_a_late_acquisition() {
         lease: config().lease,
         tokens: (0..32).map(|bucket| (bucket, 1)).collect(),
         deaths: BTreeMap::new(),
+        is_paused: false,
     };
     let _never_received = a.take_more(&known).await.unwrap();
     let third = run(config(), &c, &publisher);

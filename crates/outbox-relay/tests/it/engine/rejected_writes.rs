@@ -8,8 +8,8 @@ use std::time::Duration;
 
 use async_trait::async_trait;
 use outbox_core::{
-    Acquisition, Buckets, Condition, Confirmed, ErrorKind, EventId, Lane, Ownership, Peers, Promotion, Renewal,
-    RetryState, RouteReport, Routes, Selection, Store, StoreError, StoreErrorKind, WriteBack, WriteBackStatus,
+    Acquisition, Buckets, Condition, Confirmed, ErrorKind, EventId, Lane, Ownership, Promotion, Renewal, RetryState,
+    RouteReport, Routes, Selection, Store, StoreError, StoreErrorKind, WriteBack, WriteBackStatus,
 };
 use outbox_relay::{Relay, Rest};
 use outbox_testkit::memory::{MemoryPublisher, MemoryStore, Scripted};
@@ -60,20 +60,13 @@ impl RejectingStore {
 
 #[async_trait]
 impl Store for RejectingStore {
-    fn is_paused(&self, route: &str) -> bool {
-        self.store.is_paused(route)
-    }
-
-    fn set_report(&self, route: &str, report: RouteReport) {
-        self.store.set_report(route, report);
-    }
-
-    fn peers(&self, route: &str) -> Peers {
-        self.store.peers(route)
-    }
-
-    async fn acquire(&self, route: &Selection, lease: Duration) -> Result<Acquisition, StoreError> {
-        self.store.acquire(route, lease).await
+    async fn acquire(
+        &self,
+        route: &Selection,
+        lease: Duration,
+        report: &RouteReport,
+    ) -> Result<Acquisition, StoreError> {
+        self.store.acquire(route, lease, report).await
     }
 
     async fn take_more(&self, ownership: &Ownership) -> Result<Acquisition, StoreError> {
@@ -84,8 +77,13 @@ impl Store for RejectingStore {
         self.store.give_back(ownership, buckets).await
     }
 
-    async fn renew(&self, ownership: &Ownership, condition: &Condition) -> Result<Renewal, StoreError> {
-        self.store.renew(ownership, condition).await
+    async fn renew(
+        &self,
+        ownership: &Ownership,
+        condition: &Condition,
+        report: &RouteReport,
+    ) -> Result<Renewal, StoreError> {
+        self.store.renew(ownership, condition, report).await
     }
 
     async fn release(&self, ownership: &Ownership) -> Result<(), StoreError> {

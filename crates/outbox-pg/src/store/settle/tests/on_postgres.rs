@@ -14,7 +14,6 @@ use crate::db::session::Pool;
 use crate::migrate;
 use crate::store::acquisition;
 use crate::store::ownership::{self, OwnershipSql, ThisRelay};
-use crate::store::pauses::Pauses;
 use crate::store::renewal;
 use crate::store::reports::Reports;
 use crate::store::write_back::{WriteBackSql, retry_states};
@@ -53,14 +52,13 @@ fn pool_as_monitor(database: &TestDb) -> Arc<Pool> {
 }
 
 fn relay() -> ThisRelay<'static> {
-    let pauses: &Pauses = Box::leak(Box::default());
     let reports: &Reports = Box::leak(Box::default());
-    ThisRelay { name: "test", standby_id: Uuid::new_v4(), keeps_history: false, pauses, reports, detector: None }
+    ThisRelay { name: "test", standby_id: Uuid::new_v4(), keeps_history: false, queues: None, reports, detector: None }
 }
 
 async fn acquire(sessions: &Sessions, sql: &OwnershipSql, lease: Duration) -> Ownership {
     let route = Selection::everything("orders");
-    acquisition::join(sessions, sql, None, relay(), &route, lease).await.unwrap().owned().unwrap()
+    acquisition::join(sessions, sql, relay(), &route, lease).await.unwrap().owned().unwrap()
 }
 
 async fn count(conn: &mut PgConnection, query: &'static str) -> i64 {

@@ -23,7 +23,7 @@ use fastrand::Rng;
 use futures_util::FutureExt as _;
 use outbox_core::{
     Acquisition, CallMode, Capabilities, Envelope, ErrorKind, NewEvent, Outcome, Payload, PublishError, PublishReport,
-    Publisher, RequestLimits, RetryWait, Selection, Store, StoreErrorKind,
+    Publisher, Renewal, RequestLimits, RetryWait, Selection, Store, StoreErrorKind,
 };
 use outbox_fixtures::tier::workload;
 use outbox_testkit::memory::{Call, Fault, Hold, MemoryPublisher, MemoryStore, MemoryTransaction, RetryRow, Scripted};
@@ -327,13 +327,12 @@ async fn relay(world: Rc<World>, link: Arc<Link>) {
     loop {
         let mut report = RouteReport::default();
         yielding.fill_in_report(&destination.health(Instant::now()), &mut report);
-        store.set_report(&config.name, report);
-        let acquired = store.acquire(&Selection::everything(&config.name), config.lease).await;
+        let acquired = store.acquire(&Selection::everything(&config.name), config.lease, &report).await;
         let Ok(Acquisition::Owned(ownership)) = acquired else { panic!("{acquired:?}") };
         reporter.clear_all_store_errors();
         let lane = store.open_lane(&ownership).await.unwrap();
         let mut cx = Context::new(config, &mut reporter, Instant::now(), world.below(1 << 30) as u64);
-        let lease = Lease::new(&mut cx, ownership.clone(), Instant::now(), false);
+        let lease = Lease::new(&mut cx, ownership.clone(), Instant::now());
         let dispatch = Dispatch::new(&mut cx, world.publisher.as_ref(), &mut destination);
         let mut pipeline = Pipeline::new(cx, lease, lane, dispatch, &mut yielding);
         let (mut commands, mut responses, mut next_poll) = (Vec::new(), Vec::new(), Instant::now());
@@ -356,9 +355,11 @@ async fn relay(world: Rc<World>, link: Arc<Link>) {
                 false
             });
             if let Some(mut response) = world.pick(&mut responses) {
-                if let Response::LeaseRenewed { is_paused_by_operator, result: Ok(_), .. } = &mut response {
+                if let Response::LeaseRenewed { result: Ok(renewal), .. } = &mut response {
                     is_paused = world.fault(20);
-                    *is_paused_by_operator = is_paused;
+                    if let Renewal::Held { is_paused: reported, .. } = renewal {
+                        *reported = is_paused;
+                    }
                 }
                 if world.is_replay {
                     println!("{response:?}");
@@ -388,9 +389,6 @@ async fn relay(world: Rc<World>, link: Arc<Link>) {
             }
             if world.is_replay {
                 commands[issued..].iter().for_each(|command| println!("{command:?}"));
-            }
-            if commands[issued..].iter().any(|command| matches!(command, Command::RenewLease { .. })) {
-                store.set_report(&config.name, pipeline.route_report());
             }
             let publishes = commands[issued..].iter().any(|command| matches!(command, Command::Publish { .. }));
             assert!(!(is_paused && publishes), "published on a paused route");
