@@ -35,7 +35,7 @@ impl Delivery {
     }
 
     /// Like [`new`](Self::new), for a subscriber that may have to [keep originals](crate::Subscriber::keep_originals).
-    #[doc(hidden)]
+    /// `original` is called if decoding has failed, or if `keeps_original` is set.
     pub fn keeping(
         keeps_original: bool,
         decoded: Result<Received, Unreadable>,
@@ -55,16 +55,6 @@ impl Delivery {
     pub fn with_origin(mut self, origin: impl FnOnce() -> Origin) -> Self {
         if let Self::Undecodable(message) = &mut self {
             message.origin = origin();
-        }
-        self
-    }
-
-    /// Sets an undecodable message's [`binary_headers`](Undecodable::binary_headers). `headers` is not called for a
-    /// decoded event.
-    #[must_use]
-    pub fn with_binary_headers(mut self, headers: impl FnOnce() -> BTreeMap<String, Bytes>) -> Self {
-        if let Self::Undecodable(message) = &mut self {
-            message.binary_headers = headers();
         }
         self
     }
@@ -88,7 +78,6 @@ pub struct Undecodable {
     /// Where the broker held the message.
     pub origin: Origin,
     /// The decoded event, if the subscriber only [keeps the original](crate::Subscriber::keep_originals).
-    #[doc(hidden)]
     pub event: Option<Box<Received>>,
 }
 

@@ -62,6 +62,7 @@
 //! | Classify errors | [`PublishError`], [`ErrorKind`], [`OnUnroutable`] |
 //! | Render topics and messages | [`TopicTemplate`], [`MessageTemplate`], [`wire`] |
 //! | Subscribe | [`Subscriber`], [`Delivery`], [`Decoding`], [`SubscribeError`] |
+//! | Report positions in the broker's log | [`Coverage`], [`Progress`], [`Log`], [`Start`] |
 //! | Create queues, streams and topics | [`Provision`], [`BrokerObject`], [`ProvisionError`] |
 //! | Validate settings and hide secrets | [`ConfigError`], [`units`], [`SecretSource`], [`Redactor`] |
 //!

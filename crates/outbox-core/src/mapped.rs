@@ -84,15 +84,7 @@ impl<S: Subscriber> Subscriber for Mapped<S> {
         self.inner.check_subscription().await
     }
 
-    async fn provision(&mut self, mode: Provision) -> Result<Vec<BrokerObject>, ProvisionError> {
-        self.inner.provision(mode).await
-    }
-
-    async fn provision_with(
-        &mut self,
-        mode: Provision,
-        known: KnownUse<'_>,
-    ) -> Result<Vec<BrokerObject>, ProvisionError> {
-        self.inner.provision_with(mode, known).await
+    async fn provision(&mut self, mode: Provision, known: KnownUse<'_>) -> Result<Vec<BrokerObject>, ProvisionError> {
+        self.inner.provision(mode, known).await
     }
 }

@@ -165,7 +165,6 @@ pub struct Coverage {
     /// The ranges that the broker has deleted. The same one may be reported repeatedly.
     pub deletions: Vec<Deletion>,
     /// The [`Log::identity`] of each partition from which the batch was read, where the subscriber knows it.
-    #[doc(hidden)]
     pub identities: BTreeMap<String, String>,
 }
 
@@ -185,12 +184,10 @@ pub struct Progress {
     /// The ranges that are accounted for, as for a batch without messages.
     pub coverage: Coverage,
     /// Every partition of the subscription, including those that other subscribers read.
-    #[doc(hidden)]
     pub logs: Vec<Log>,
 }
 
 /// What the broker holds of one partition.
-#[doc(hidden)]
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Log {
     /// As in [`Span::partition`].
@@ -206,7 +203,6 @@ pub struct Log {
 }
 
 /// The position that the broker has recorded for the subscription in a [`Log`].
-#[doc(hidden)]
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Cursor {
     /// The subscription does not exist. As configured, it would start here.

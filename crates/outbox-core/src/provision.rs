@@ -108,7 +108,6 @@ impl ObjectState {
 }
 
 /// What a service knows about a subscription, for a broker that does not show whether anything feeds it.
-#[doc(hidden)]
 pub struct KnownUse<'a> {
     /// The objects that the service's routes provision.
     pub of_routes: &'a [BrokerObject],

@@ -9,7 +9,6 @@ use crate::position::{Log, Position};
 const NOT_CHECKED_YET: &str = "the subscription is missing, and is created once its stored position has been checked";
 
 /// What a subscriber does if its subscription is missing.
-#[doc(hidden)]
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub enum Start {
     /// It creates the subscription as configured.
@@ -44,7 +43,7 @@ impl Start {
     }
 
     /// Returns the position in `partition` that overrides the configured start, or `None` if the configuration
-    /// applies. `identity` is the partition's current `Log::identity`.
+    /// applies. `identity` is the partition's current [`Log::identity`].
     ///
     /// # Errors
     /// Fails for [`Start::Deferred`], with a message for operators.

@@ -34,9 +34,17 @@ pub const MAX_RECEIVE_BYTES: usize = 4 * 1024 * 1024;
 /// - A message that cannot be decoded is returned as [`Delivery::Undecodable`], and acknowledged like any other.
 /// - Errors, logs and `Debug` output never contain secrets or payloads.
 ///
-/// # Positions
-/// If the broker keeps acknowledged messages, implement [`coverage`](Self::coverage), [`rewind`](Self::rewind) and
-/// [`progress`](Self::progress). A consumer then recovers the messages that a database failover has lost.
+/// # Optional methods
+/// Only [`receive`](Self::receive), [`acknowledge`](Self::acknowledge) and [`close`](Self::close) are required. A
+/// wrapper must forward every method.
+///
+/// - If the broker keeps acknowledged messages, implement [`coverage`](Self::coverage), [`rewind`](Self::rewind),
+///   [`progress`](Self::progress) and [`set_start`](Self::set_start). A consumer then recovers the messages that a
+///   database failover has lost, and reports those that the broker has deleted.
+/// - If the broker reserves messages or partitions for one subscriber, implement [`release`](Self::release) and
+///   [`withdraw`](Self::withdraw). A consumer then gives them back while it cannot store them.
+/// - To let a [`MessageMapping`] read other producers' messages, implement [`decoding`](Self::decoding) and
+///   [`keep_originals`](Self::keep_originals).
 ///
 /// # Cancel safety
 /// After dropping the future of any method, the caller only closes or drops the subscriber.
@@ -112,34 +120,19 @@ pub trait Subscriber: fmt::Debug + Send + 'static {
         Ok(())
     }
 
-    /// Like [`Publisher::provision`](crate::Publisher::provision), for the objects that this subscriber reads from. The
-    /// default returns an empty list.
+    /// Like [`Publisher::provision`](crate::Publisher::provision), for the objects that this subscriber reads from.
+    /// Most brokers can ignore `known`. The default returns an empty list.
     ///
     /// # Errors
     /// Fails if the broker is unreachable or refuses. The error names a missing permission.
-    async fn provision(&mut self, mode: Provision) -> Result<Vec<BrokerObject>, ProvisionError> {
-        let _ = mode;
+    async fn provision(&mut self, mode: Provision, known: KnownUse<'_>) -> Result<Vec<BrokerObject>, ProvisionError> {
+        let _ = (mode, known);
         Ok(Vec::new())
     }
 
-    // The remaining methods are hidden, because only this project's own adapters use them. Any other adapter can keep
-    // the defaults.
-
-    /// Like [`provision`](Self::provision), with facts that only the caller knows: which objects the application's
-    /// publishers provision, and whether the consumer has ever received a message.
-    #[doc(hidden)]
-    async fn provision_with(
-        &mut self,
-        mode: Provision,
-        known: KnownUse<'_>,
-    ) -> Result<Vec<BrokerObject>, ProvisionError> {
-        let _ = known;
-        self.provision(mode).await
-    }
-
     /// Sets whether [`receive`](Self::receive) may create the subscription if it is missing, and where the new
-    /// subscription starts.
-    #[doc(hidden)]
+    /// subscription starts. Keep the value, and ask [`Start::position`] before you create the subscription. The default
+    /// ignores it, so a deleted subscription starts again as configured.
     fn set_start(&mut self, start: Start) {
         let _ = start;
     }
@@ -148,7 +141,6 @@ pub trait Subscriber: fmt::Debug + Send + 'static {
     /// the subscription. The consumer calls this when it has had no room for more messages for a while.
     ///
     /// Returns `true` if messages were given back.
-    #[doc(hidden)]
     async fn release(&mut self) -> bool {
         false
     }
@@ -157,7 +149,6 @@ pub trait Subscriber: fmt::Debug + Send + 'static {
     /// others cannot take. The consumer calls this when its database is unavailable.
     ///
     /// Returns `true` if the subscriber has left. It has then discarded the last batch, unless that was acknowledged.
-    #[doc(hidden)]
     async fn withdraw(&mut self) -> bool {
         false
     }
@@ -165,7 +156,8 @@ pub trait Subscriber: fmt::Debug + Send + 'static {
     /// Makes the subscriber return every message as it arrived, in a [`Delivery::Undecodable`], even one that it can
     /// decode. The consumer calls this if its [`MessageMapping`] must read all messages. With the default, which does
     /// nothing, the mapping sees only the headers and payload of the decoded event.
-    #[doc(hidden)]
+    ///
+    /// Set a flag here, and pass it to [`Delivery::keeping`].
     fn keep_originals(&mut self) {}
 }
 
@@ -250,16 +242,8 @@ impl<S: Subscriber + ?Sized> Subscriber for Box<S> {
         S::check_subscription(self).await
     }
 
-    async fn provision(&mut self, mode: Provision) -> Result<Vec<BrokerObject>, ProvisionError> {
-        S::provision(self, mode).await
-    }
-
-    async fn provision_with(
-        &mut self,
-        mode: Provision,
-        known: KnownUse<'_>,
-    ) -> Result<Vec<BrokerObject>, ProvisionError> {
-        S::provision_with(self, mode, known).await
+    async fn provision(&mut self, mode: Provision, known: KnownUse<'_>) -> Result<Vec<BrokerObject>, ProvisionError> {
+        S::provision(self, mode, known).await
     }
 
     fn set_start(&mut self, start: Start) {

@@ -21,8 +21,8 @@ use krafka::ConsumerRecord;
 use krafka::auth::{AuthConfig, AwsMskIamCredentials};
 use outbox_core::wire::{Format, NULL_BODY_HEADER};
 use outbox_core::{
-    BrokerObject, ConfigError, Coverage, Decoding, Delivery, Origin, Position, Progress, Provision, ProvisionError,
-    Start, SubscribeError, Subscriber, Undecodable,
+    BrokerObject, ConfigError, Coverage, Decoding, Delivery, KnownUse, Origin, Position, Progress, Provision,
+    ProvisionError, Start, SubscribeError, Subscriber, Undecodable,
 };
 
 pub use self::config::{DEFAULT_SESSION_TIMEOUT, KafkaSubscriberConfig};
@@ -209,7 +209,7 @@ impl Subscriber for KafkaSubscriber {
         Box::pin(cluster::check_topics(&self.config, &self.connector)).await
     }
 
-    async fn provision(&mut self, mode: Provision) -> Result<Vec<BrokerObject>, ProvisionError> {
+    async fn provision(&mut self, mode: Provision, _: KnownUse<'_>) -> Result<Vec<BrokerObject>, ProvisionError> {
         let admin = Box::pin(cluster::connect(&self.config, &self.connector))
             .await
             .map_err(|error| ProvisionError::new(error.to_string()))?

@@ -42,7 +42,7 @@ use async_trait::async_trait;
 use bytes::Bytes;
 use outbox_core::wire::{Format, Unreadable, decode_header};
 use outbox_core::{
-    BrokerObject, ConfigError, Coverage, Decoding, Delivery, Headers, Origin, Position, Progress, Provision,
+    BrokerObject, ConfigError, Coverage, Decoding, Delivery, Headers, KnownUse, Origin, Position, Progress, Provision,
     ProvisionError, Start, SubscribeError, Subscriber, Undecodable,
 };
 
@@ -287,7 +287,7 @@ impl Subscriber for NatsSubscriber {
         Box::pin(durable::check_subscription(&self.subscription.api(&session))).await
     }
 
-    async fn provision(&mut self, mode: Provision) -> Result<Vec<BrokerObject>, ProvisionError> {
+    async fn provision(&mut self, mode: Provision, _: KnownUse<'_>) -> Result<Vec<BrokerObject>, ProvisionError> {
         let NatsSubscriberConfig { connection: nats_config, stream, .. } = &self.subscription.config;
         let session = Box::pin(self.connection.session(nats_config)).await?;
 

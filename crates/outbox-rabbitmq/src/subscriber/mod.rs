@@ -209,15 +209,7 @@ impl Subscriber for RabbitMqSubscriber {
         checked.map_err(|error| SubscribeError::new(error.to_string()))
     }
 
-    async fn provision(&mut self, mode: Provision) -> Result<Vec<BrokerObject>, ProvisionError> {
-        self.provision_with(mode, KnownUse::default()).await
-    }
-
-    async fn provision_with(
-        &mut self,
-        mode: Provision,
-        known: KnownUse<'_>,
-    ) -> Result<Vec<BrokerObject>, ProvisionError> {
+    async fn provision(&mut self, mode: Provision, known: KnownUse<'_>) -> Result<Vec<BrokerObject>, ProvisionError> {
         let config = &self.config.connection;
         let (connection, _socket_guard) = Box::pin(self.nodes.connect(config)).await?;
 

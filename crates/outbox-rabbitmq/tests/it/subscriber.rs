@@ -3,7 +3,7 @@
 use lapin::BasicProperties;
 use lapin::options::BasicPublishOptions;
 use lapin::types::{AMQPValue, DecimalValue, FieldTable};
-use outbox_core::{Origin, Provision, Subscriber};
+use outbox_core::{KnownUse, Origin, Provision, Subscriber};
 use outbox_rabbitmq::RabbitMqSubscriber;
 use outbox_testkit::subscriber_suite::receive_raw;
 
@@ -56,12 +56,12 @@ async fn provisioning_without_keys_does_not_widen_the_bindings_of_a_queue_with_m
         let config = subscriber_config(&broker.url, &broker.queue);
         RabbitMqSubscriber::connect(config.with_binding(&narrow, keys.iter().copied())).unwrap()
     };
-    bound_to(&broker, &broker.exchange).provision(Provision::Create).await.unwrap();
-    subscriber(&["nothing.*"]).provision(Provision::Create).await.unwrap();
+    bound_to(&broker, &broker.exchange).provision(Provision::Create, KnownUse::default()).await.unwrap();
+    subscriber(&["nothing.*"]).provision(Provision::Create, KnownUse::default()).await.unwrap();
     let mut subscriber = subscriber(&[]);
     send(&broker, &broker.exchange, BasicProperties::default(), b"waiting").await;
     until(|| async { broker.message_count().await == 1 }).await;
-    let binding = subscriber.provision(Provision::Create).await.unwrap().pop().unwrap();
+    let binding = subscriber.provision(Provision::Create, KnownUse::default()).await.unwrap().pop().unwrap();
     assert!(binding.detail.contains("set `binding_keys`"), "{binding:?}");
     send(&broker, &narrow, BasicProperties::default(), b"unwanted").await;
     send(&broker, &broker.exchange, BasicProperties::default(), b"wanted").await;
@@ -83,7 +83,7 @@ async fn each_listed_exchange_is_checked_and_bound() {
     let error = subscriber.check_subscription().await.unwrap_err();
     assert!(error.to_string().contains(&format!("`{second}` does not exist")), "{error}");
 
-    subscriber.provision(Provision::Create).await.unwrap();
+    subscriber.provision(Provision::Create, KnownUse::default()).await.unwrap();
     subscriber.check_subscription().await.unwrap();
     send(&broker, &broker.exchange, BasicProperties::default(), b"1").await;
     send(&broker, &second, BasicProperties::default(), b"2").await;

@@ -151,7 +151,7 @@ impl Source {
             let has_received_query = Box::pin(has_received_or_unknown(&self.pool, &self.queue));
             let known_use = KnownUse { of_routes: route_objects, has_received: has_received_query };
 
-            intake.subscriber_mut().provision_with(Provision::Create, known_use).await?;
+            intake.subscriber_mut().provision(Provision::Create, known_use).await?;
         }
         Ok(())
     }

@@ -26,8 +26,8 @@ use outbox_aws::batch::build_entries;
 use outbox_aws::error::{Fault, fault_of, server_message};
 use outbox_core::unstable::causes;
 use outbox_core::{
-    BrokerObject, ConfigError, Decoding, Delivery, Errors, Progress, Provision, ProvisionError, SubscribeError,
-    Subscriber,
+    BrokerObject, ConfigError, Decoding, Delivery, Errors, KnownUse, Progress, Provision, ProvisionError,
+    SubscribeError, Subscriber,
 };
 use tokio::time::timeout;
 
@@ -281,7 +281,7 @@ impl Subscriber for SqsSubscriber {
         checked.map_err(|error| SubscribeError::new(format!("{}: {}", self.error_context("find"), error.report())))
     }
 
-    async fn provision(&mut self, mode: Provision) -> Result<Vec<BrokerObject>, ProvisionError> {
+    async fn provision(&mut self, mode: Provision, _: KnownUse<'_>) -> Result<Vec<BrokerObject>, ProvisionError> {
         Ok(vec![provision(&self.client, &self.config.queue, mode).await?])
     }
 

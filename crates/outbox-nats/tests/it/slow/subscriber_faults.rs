@@ -2,7 +2,7 @@
 
 use async_nats::jetstream;
 use async_nats::jetstream::stream::{Config, RetentionPolicy};
-use outbox_core::{ObjectState, Provision, Subscriber};
+use outbox_core::{KnownUse, ObjectState, Provision, Subscriber};
 use outbox_fixtures::nats::stream_config;
 use outbox_fixtures::publishing::until;
 use outbox_nats::{NatsSubscriber, NatsSubscriberConfig};
@@ -47,15 +47,18 @@ async fn stream_that_another_process_creates_during_provisioning_is_reported_as_
         NatsSubscriber::connect(config).unwrap()
     };
     let (mut late, mut early) = (subscriber(&proxy.url_for(&server.url())), subscriber(&server.url()));
-    assert_eq!(late.provision(Provision::Inspect).await.unwrap()[0].state, ObjectState::Missing);
+    assert_eq!(late.provision(Provision::Inspect, KnownUse::default()).await.unwrap()[0].state, ObjectState::Missing);
     let failed_requests = async || namespace.jetstream.query_account().await.unwrap().requests.errors;
     let before = failed_requests().await;
     proxy.hold_replies();
     let overtake = async {
         until(|| async { failed_requests().await > before }).await;
-        assert_eq!(early.provision(Provision::Create).await.unwrap()[0].state, ObjectState::Created);
+        assert_eq!(
+            early.provision(Provision::Create, KnownUse::default()).await.unwrap()[0].state,
+            ObjectState::Created
+        );
         proxy.release_replies();
     };
-    let (objects, ()) = tokio::join!(late.provision(Provision::Create), Box::pin(overtake));
+    let (objects, ()) = tokio::join!(late.provision(Provision::Create, KnownUse::default()), Box::pin(overtake));
     assert_eq!(objects.unwrap()[0].state, ObjectState::Exists);
 }

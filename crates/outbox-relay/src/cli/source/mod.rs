@@ -128,7 +128,7 @@ pub(super) async fn provision(
     let route_bindings = rabbitmq_bindings(settings);
     let signs_of_use = KnownUse { of_routes: &route_bindings, has_received: Box::pin(has_received(outbox)) };
 
-    let provisioned = subscriber.provision_with(mode, signs_of_use).await;
+    let provisioned = subscriber.provision(mode, signs_of_use).await;
     subscriber.close().await;
     provisioned
 }

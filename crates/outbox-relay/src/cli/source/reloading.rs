@@ -153,16 +153,8 @@ impl Subscriber for ReloadingSubscriber {
         self.inner.check_subscription().await
     }
 
-    async fn provision(&mut self, mode: Provision) -> Result<Vec<BrokerObject>, ProvisionError> {
-        self.inner.provision(mode).await
-    }
-
-    async fn provision_with(
-        &mut self,
-        mode: Provision,
-        known: KnownUse<'_>,
-    ) -> Result<Vec<BrokerObject>, ProvisionError> {
-        self.inner.provision_with(mode, known).await
+    async fn provision(&mut self, mode: Provision, known: KnownUse<'_>) -> Result<Vec<BrokerObject>, ProvisionError> {
+        self.inner.provision(mode, known).await
     }
 
     fn subscription(&self) -> Option<String> {
