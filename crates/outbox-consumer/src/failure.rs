@@ -9,7 +9,7 @@ use std::fmt::Display;
 
 use outbox_core::{ErrorKind, PublishError};
 use outbox_pg::QueryError;
-use outbox_pg::inbox::LockWait;
+use outbox_pg::unstable::LockWait;
 use outbox_relay::HandlerError;
 use sqlx::error::DatabaseError;
 use sqlx::postgres::PgDatabaseError;

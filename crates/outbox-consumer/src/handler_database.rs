@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use outbox_core::PublishError;
 use outbox_pg::Outbox;
-use outbox_pg::inbox::{HandlerPool, LocalQueue};
+use outbox_pg::unstable::{HandlerPool, LocalQueue};
 use sqlx::PgTransaction;
 
 use crate::failure::unavailable;

@@ -4,7 +4,8 @@ use std::borrow::Cow;
 use std::time::{Duration, SystemTime};
 
 use outbox_core::{AsEvent, Envelope, Event, EventId, Headers, Payload, PayloadError};
-use outbox_pg::{Cancellation, EnqueueError, EventTrace, Outbox};
+use outbox_pg::unstable::EventTrace;
+use outbox_pg::{Cancellation, EnqueueError, Outbox};
 use sqlx::PgTransaction;
 use tokio::sync::Mutex;
 

@@ -1,7 +1,7 @@
 //! The span of a handler's call.
 
 use outbox_core::{Envelope, ErrorKind};
-use outbox_pg::EventTrace;
+use outbox_pg::unstable::EventTrace;
 use tracing::Span;
 use tracing::field::Empty;
 

@@ -12,7 +12,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use outbox_core::StoreError;
-use outbox_pg::inbox::{HandlerHost, HandlerPool};
+use outbox_pg::unstable::{HandlerHost, HandlerPool};
 use parking_lot::Mutex;
 use sqlx::PgTransaction;
 use tokio::time::{Instant, sleep};

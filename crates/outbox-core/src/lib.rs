@@ -119,6 +119,7 @@ mod topic;
 mod topic_escape;
 pub mod units;
 mod unknown_aggregate;
+#[doc(hidden)]
 pub mod unstable;
 mod wakeup;
 pub mod wire;
@@ -180,14 +181,3 @@ pub use wakeup::{Activity, WakeCause, Wakeup};
 /// ```
 #[cfg(feature = "derive")]
 pub use outbox_derive::Event;
-
-// The code that `#[derive(Event)]` generates refers to these items.
-#[doc(hidden)]
-pub use {
-    decode::field::Field as __Field, decode::field::OneWayField as __OneWayField,
-    decode::json::decode_json as __decode_json, serde::Deserialize as __Deserialize,
-};
-// Re-exported so that derived code can refer to `Serialize` even if the user's crate renames its serde dependency.
-#[cfg(feature = "derive")]
-#[doc(hidden)]
-pub use serde::Serialize as __Serialize;

@@ -121,8 +121,10 @@ pub fn duration<'de, D: Deserializer<'de>>(deserializer: D) -> Result<Duration, 
     deserializer.deserialize_str(DurationVisitor)
 }
 
-/// Like [`duration`], for an optional field. Hidden because it is meant only for the other `outbox-*` crates.
-#[doc(hidden)]
+/// Like [`duration`], for an optional field.
+///
+/// # Errors
+/// As for [`duration`].
 pub fn some_duration<'de, D: Deserializer<'de>>(deserializer: D) -> Result<Option<Duration>, D::Error> {
     duration(deserializer).map(Some)
 }
@@ -135,8 +137,10 @@ pub fn bytes<'de, D: Deserializer<'de>>(deserializer: D) -> Result<usize, D::Err
     deserializer.deserialize_str(SizeVisitor)
 }
 
-/// Like [`bytes`], for an optional field. Hidden because it is meant only for the other `outbox-*` crates.
-#[doc(hidden)]
+/// Like [`bytes()`], for an optional field.
+///
+/// # Errors
+/// As for [`bytes()`].
 pub fn some_bytes<'de, D: Deserializer<'de>>(deserializer: D) -> Result<Option<usize>, D::Error> {
     bytes(deserializer).map(Some)
 }

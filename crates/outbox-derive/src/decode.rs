@@ -34,7 +34,7 @@ pub(crate) fn implement(item: &DeriveInput, input: &Input) -> TokenStream {
 fn bound(case: &Case, core: &Path) -> WherePredicate {
     match &case.kind {
         Kind::Transparent(Field { ty, .. }) => parse_quote!(for<'__any> #ty: #core::Decode),
-        Kind::Declared(_) => parse_quote!(for<'__de> Self: #core::__Deserialize<'__de>),
+        Kind::Declared(_) => parse_quote!(for<'__de> Self: #core::unstable::Deserialize<'__de>),
     }
 }
 
@@ -122,7 +122,7 @@ fn decode_declared(declared: &Declared, variant_index: Option<u32>, input: &Inpu
 
     quote! {
         if __names == (#aggregate_type, #event_type) {
-            return #core::__decode_json(__names, #variant, __payload, #names_of);
+            return #core::unstable::decode_json(__names, #variant, __payload, #names_of);
         }
     }
 }
@@ -147,7 +147,7 @@ fn fill_arm(path: &Path, declared: &Declared, core: &Path) -> TokenStream {
 
     if let Some(Field { member, is_skipped: true, .. }) = event_id {
         bindings.push(quote!(#member: __id));
-        calls.push(quote!(#core::__Field(__id).fill_event_id(__event)));
+        calls.push(quote!(#core::unstable::Field(__id).fill_event_id(__event)));
     }
 
     // One field may supply both, but a pattern can bind it only once.
@@ -155,7 +155,7 @@ fn fill_arm(path: &Path, declared: &Declared, core: &Path) -> TokenStream {
         && event_id.as_ref().is_none_or(|id| id.member != *member)
     {
         bindings.push(quote!(#member: __headers));
-        calls.push(quote!(#core::__Field(__headers).fill_headers(__event)));
+        calls.push(quote!(#core::unstable::Field(__headers).fill_headers(__event)));
     }
 
     quote!(#path { #(#bindings,)* .. } => { #(#calls;)* })

@@ -134,7 +134,7 @@ fn bounds(item: &DeriveInput, case: &Case, core: &Path) -> Vec<WherePredicate> {
             vec![parse_quote_spanned!(event.span()=> for<'__any> #event: #core::Event)]
         }
         Kind::Declared(declared) => {
-            let serialize = parse_quote_spanned!(item.ident.span()=> for<'__any> Self: #core::__Serialize);
+            let serialize = parse_quote_spanned!(item.ident.span()=> for<'__any> Self: #core::unstable::Serialize);
             let display = field_bound(&declared.aggregate_id, quote!(::std::fmt::Display));
 
             let mut bounds = vec![serialize, display];

@@ -77,14 +77,14 @@ pub mod queues;
 mod reader;
 mod shared;
 mod store;
+#[doc(hidden)]
+pub mod unstable;
 #[cfg(feature = "wal")]
 pub mod wal;
 
 pub use admin::{audit, blocked, check, dead_letters, events, history, operator, retries, routes, scheduled, status};
 pub use db::config::PgConfig;
 pub use db::error::QueryError;
-#[doc(hidden)]
-pub use db::fence::ServerFence;
 pub use db::password::{Login, PasswordSource};
 pub use db::schema::{InvalidSchemaName, SchemaName};
 pub use doorbell::{Doorbell, DoorbellError, DoorbellHealth};
@@ -93,12 +93,8 @@ pub use maintenance::retention::{Partition, Retention, RetentionHealth};
 pub use maintenance::sampler::{Figures, LatestFigures, Sampler};
 pub use migrate::roles::{Role, RoleNames};
 pub use outbox_core::ConfigError;
-#[doc(hidden)]
-pub use outbox_producer::EventTrace;
 pub use producer::error::EnqueueError;
 pub use producer::outbox::{MAX_ENQUEUED, Outbox};
 pub use producer::writer::{Cancellation, Writer};
 pub use shared::SharedConnections;
 pub use store::PgStore;
-#[doc(hidden)]
-pub use store::destination::Destinations;

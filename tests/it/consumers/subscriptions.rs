@@ -3,7 +3,8 @@
 use outbox_consumer::{Consumer, ConsumerHealth, Context, PgConfig, RunError};
 use outbox_core::{Envelope, NewEvent, Payload, Subscriber};
 use outbox_fixtures::subscription::{Connected, Subscription};
-use outbox_pg::inbox::{Inbox, Replicas};
+use outbox_pg::inbox::Inbox;
+use outbox_pg::unstable::Replicas;
 use outbox_testkit::subscriber_suite::Subscription as _;
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::AbortOnDropHandle;
@@ -127,7 +128,7 @@ async fn refused_name_does_not_take_over_while_the_owner_restarts() {
     let (mut conn, inbox) = (db.connect().await, Inbox::default());
     inbox.create(&mut conn).await.unwrap();
     let [owner, restarted, other] = [(); 3].map(|()| Replicas::new(&inbox));
-    outbox_pg::inbox::ConsumerMigrations::new(Inbox::default(), Default::default()).apply(&mut conn).await.unwrap();
+    outbox_pg::unstable::ConsumerMigrations::new(Inbox::default(), Default::default()).apply(&mut conn).await.unwrap();
     assert_eq!(owner.claim(&mut conn, "first", "queue", false).await.unwrap(), None);
     assert_eq!(other.claim(&mut conn, "second", "queue", false).await.unwrap().unwrap(), "first");
     owner.release(&mut conn).await.unwrap();

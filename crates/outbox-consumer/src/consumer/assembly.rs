@@ -11,8 +11,8 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use outbox_core::ConfigError;
-use outbox_pg::inbox::{HandlerPool, LocalQueue};
-use outbox_pg::{Outbox, Partition, PgConfig, SchemaName, ServerFence};
+use outbox_pg::unstable::{HandlerPool, LocalQueue, ServerFence};
+use outbox_pg::{Outbox, Partition, PgConfig, SchemaName};
 use outbox_relay::source::{IntakeHealth, Source, SourceConfig};
 use outbox_relay::{PgRelay, PgRelayBuilder, RouteConfig};
 use sqlx::PgPool;

@@ -8,7 +8,7 @@
 use std::time::Duration;
 
 use outbox_core::Envelope;
-use outbox_pg::inbox::{LocalQueue, LockMonitor};
+use outbox_pg::unstable::{LocalQueue, LockMonitor};
 use tokio::time::Instant;
 
 use super::{Call, Group, GroupFailure, Handled, Removal};

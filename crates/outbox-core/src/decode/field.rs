@@ -8,7 +8,6 @@ use crate::{Envelope, EventId, Headers};
 ///
 /// The derive only requires that its type converts *into* headers or an ID. If it does not convert back, method lookup
 /// continues through `Deref` to the methods of [`OneWayField`].
-#[doc(hidden)]
 #[derive(Debug)]
 pub struct Field<'a, T>(pub &'a mut T);
 
@@ -38,12 +37,13 @@ impl<T> Deref for Field<'_, T> {
 }
 
 /// A field that keeps its deserialized value.
-#[doc(hidden)]
 #[derive(Debug)]
 pub struct OneWayField;
 
 impl OneWayField {
+    /// Does nothing.
     pub const fn fill_headers(&self, _: &Envelope) {}
 
+    /// Does nothing.
     pub const fn fill_event_id(&self, _: &Envelope) {}
 }

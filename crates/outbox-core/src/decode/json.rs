@@ -25,7 +25,9 @@ const MAX_FIELD_BYTES: usize = 64;
 /// For an enum, `variant` is serde's index of the variant that has these names. `names_of` returns the names of the
 /// decoded event. It returns `None` for a variant with `#[event(transparent)]`, which wraps another event type and has
 /// no names of its own.
-#[doc(hidden)]
+///
+/// # Errors
+/// Fails if the payload does not fit the type, or yields an event with other names.
 pub fn decode_json<E: DeserializeOwned>(
     names: TypeNames,
     variant: Option<u32>,

@@ -17,7 +17,6 @@ const SLOW_CALL: Duration = Duration::from_secs(2);
 
 /// Lets the calls on one server give up once another is the primary. A frozen server would hold them until their
 /// timeouts.
-#[doc(hidden)]
 #[derive(Debug)]
 pub struct FailoverWatch {
     connector: Arc<Connector>,

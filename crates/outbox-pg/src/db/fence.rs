@@ -16,7 +16,6 @@ pub(crate) const REPLACED: &str = "the database server was restarted or replaced
 /// The server of a route's latest read, identified by its start time. Clones share it.
 ///
 /// Before the first read, it admits no server.
-#[doc(hidden)]
 #[derive(Debug, Clone, Default)]
 pub struct ServerFence(Arc<AtomicI64>);
 

@@ -17,9 +17,9 @@ use crate::SchemaName;
 use crate::db::schema::filled;
 
 /// The spans over which a subscription's positions are to advance.
-#[doc(hidden)]
 #[derive(Debug, Clone, Copy)]
 pub struct Advance<'a> {
+    /// The subscription that received the messages.
     pub subscription: &'a SubscriptionKey,
     /// At most one per partition.
     pub spans: &'a [Span],

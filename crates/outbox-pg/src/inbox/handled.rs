@@ -15,7 +15,7 @@ use crate::SchemaName;
 use crate::db::error::store_error;
 use crate::db::{session, statement};
 
-/// The table `handled_types` beside a [`LocalQueue`](super::LocalQueue). It is part of the storage of the
+/// The table `handled_types` beside a consumer's queue. It is part of the storage of the
 /// `outbox-consumer` crate.
 #[derive(Debug, Clone)]
 pub struct HandledTypes {

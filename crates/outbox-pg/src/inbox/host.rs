@@ -10,7 +10,7 @@ use std::time::Duration;
 use outbox_core::StoreError;
 use sqlx::{AssertSqlSafe, ConnectOptions as _, FromRow, PgConnection, PgPool, PgTransaction};
 
-use super::LockMonitor;
+use super::lock_monitor::LockMonitor;
 use crate::db::connect::Connector;
 use crate::db::error::store_error;
 use crate::db::primary::{self, FailoverWatch, ServerId};
@@ -75,7 +75,6 @@ impl HandlerHost {
     }
 
     /// Returns the monitor that detects lock waits of handlers' transactions on this server.
-    #[doc(hidden)]
     #[must_use]
     pub const fn locks(&self) -> &LockMonitor {
         &self.locks
@@ -94,7 +93,6 @@ impl HandlerHost {
     ///
     /// # Errors
     /// Fails in that case.
-    #[doc(hidden)]
     pub async fn unless_replaced<T>(&self, call: impl Future<Output = T>) -> Result<T, StoreError> {
         let Some(watch) = &self.watch else { return Ok(call.await) };
 
@@ -107,7 +105,6 @@ impl HandlerHost {
 
     /// Whether a connection may stay checked out after a handler, with a new transaction open for the next one. It may
     /// not if it belongs to the application's pool or to a pooler, because other clients need it.
-    #[doc(hidden)]
     #[must_use]
     pub const fn may_keep_connections(&self) -> bool {
         let is_own_pool = self.watch.is_some();
@@ -123,7 +120,6 @@ impl HandlerHost {
     ///
     /// # Errors
     /// Returns the database error. The commit may have succeeded.
-    #[doc(hidden)]
     pub async fn commit_and_begin(&self, tx: &mut PgConnection, limit: Duration) -> Result<(), sqlx::Error> {
         let message = format!("COMMIT;\n{}", self.begin_sql(limit));
         sqlx::raw_sql(AssertSqlSafe(message)).execute(tx).await?;

@@ -17,19 +17,20 @@ use crate::db::schema::filled;
 use crate::db::{session, sqlstate, statement};
 
 /// An ID that the inbox holds.
-#[doc(hidden)]
 #[derive(Debug, Clone)]
 pub struct Known {
+    /// What the inbox holds for the ID.
     pub entry: Entry,
     /// The event of an entry without a fingerprint, if it was found in the queue.
     pub queued: Option<QueuedEvent>,
 }
 
 /// An event that waits for its handlers.
-#[doc(hidden)]
 #[derive(Debug, Clone)]
 pub struct QueuedEvent {
+    /// The ID of the event's aggregate.
     pub aggregate_id: String,
+    /// The event's type.
     pub event_type: String,
 }
 

@@ -36,7 +36,6 @@ const VALIDITY: Duration = Duration::from_millis(850);
 const IDLE_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// Watches groups for lock waits. It has one connection, and only while a group is slow.
-#[doc(hidden)]
 #[derive(Debug, Clone)]
 pub struct LockMonitor {
     /// The monitor's connection.
@@ -131,17 +130,17 @@ impl LockMonitor {
 }
 
 /// Why a group gives up.
-#[doc(hidden)]
 #[derive(Debug, thiserror::Error)]
 pub enum LockWait {
+    /// The transaction was seen waiting for a lock.
     #[error("it waited for a lock")]
     Seen,
+    /// The check failed, with this error.
     #[error("cannot check whether it waits for a lock: {0}")]
     Unknown(String),
 }
 
 /// A group's transaction on its server.
-#[doc(hidden)]
 #[derive(Debug)]
 pub struct GroupTransaction {
     /// Identifies the server process that runs it.
@@ -189,7 +188,8 @@ mod on_postgres {
     use sqlx::{Connection as _, Executor as _, PgConnection};
 
     use super::*;
-    use crate::inbox::{Inbox, LocalQueue};
+    use crate::inbox::Inbox;
+    use crate::inbox::queue::LocalQueue;
     use crate::{PgConfig, SchemaName};
 
     fn monitor(config: &PgConfig) -> LockMonitor {

@@ -4,10 +4,11 @@ use outbox_core::Position;
 use uuid::Uuid;
 
 /// How far one partition of a subscription is accounted for.
-#[doc(hidden)]
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Mark {
+    /// The name of the subscription.
     pub subscription: String,
+    /// The broker's name for the partition.
     pub partition: String,
     /// Every earlier message was stored, or lies in a [`Jump`].
     pub stored_until: Position,
@@ -20,45 +21,50 @@ pub struct Mark {
 }
 
 /// The marks of all of a consumer's subscriptions, including former ones.
-#[doc(hidden)]
 #[derive(Debug, Clone, Default)]
 pub struct Marks {
+    /// One for each partition of each subscription.
     pub rows: Vec<Mark>,
     /// Changes with every restart, failover and restore.
     pub server: String,
 }
 
 /// A range that a position has passed without storing its messages. An empty one stands for the rest of a former log.
-#[doc(hidden)]
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Jump {
+    /// The broker's name for the partition.
     pub partition: String,
+    /// The first position of the range.
     pub from: Position,
+    /// The position after the range.
     pub until: Position,
+    /// Whether messages are known to be lost.
     pub kind: JumpKind,
 }
 
-#[doc(hidden)]
+/// Whether a [`Jump`] has lost messages.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum JumpKind {
     /// The range may have held no unread message, or an operator may have skipped it on purpose.
     PossibleGap,
+    /// The range held unread messages.
     Gap,
 }
 
 /// The changes to one subscription.
-#[doc(hidden)]
 #[derive(Debug, Clone, Default)]
 pub struct Revision {
+    /// The rows to write.
     pub marks: Vec<Mark>,
+    /// The ranges to record as gaps.
     pub jumps: Vec<Jump>,
 }
 
 /// Identifies a subscription in the table `positions`.
-#[doc(hidden)]
 #[derive(Debug, Clone)]
 pub struct SubscriptionKey {
     /// Derived from `name`, which can be too long for an index.
     pub id: Uuid,
+    /// Identifies the subscription and its server.
     pub name: String,
 }

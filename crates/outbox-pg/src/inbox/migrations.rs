@@ -60,7 +60,6 @@ const ALL: [Migration; 7] = [
 ];
 
 /// The migrations of one consumer. Apply them after the outbox migrations of its local queue.
-#[doc(hidden)]
 #[derive(Debug, Clone)]
 pub struct ConsumerMigrations {
     inbox: Inbox,
@@ -68,6 +67,7 @@ pub struct ConsumerMigrations {
 }
 
 impl ConsumerMigrations {
+    /// Creates the migrations for a consumer whose queue is in the schema `queue`.
     #[must_use]
     pub const fn new(inbox: Inbox, queue: SchemaName) -> Self {
         Self { inbox, queue }

@@ -19,11 +19,11 @@
 //! # }
 //! ```
 //!
-//! [`Inbox`] is all that such a consumer needs. The other types here are the database side of the `outbox-consumer`
-//! crate: its queue of received events, its handlers' connections, and its record of how far it has read the broker.
+//! [`Inbox`] is all that such a consumer needs. [`Gap`] and [`HandledTypes`] belong to the consumers of the
+//! `outbox-consumer` crate.
 
 mod access;
-mod advance;
+pub(crate) mod advance;
 mod completion;
 #[doc(hidden)]
 pub mod directory;
@@ -32,25 +32,25 @@ mod gap;
 mod gap_queries;
 mod handled;
 mod history_start;
-mod host;
+pub(crate) mod host;
 mod host_selector;
-mod identity;
-mod inbox_queries;
+pub(crate) mod identity;
+pub(crate) mod inbox_queries;
 mod insert;
 mod intake;
 mod key_ordering;
-mod lock_monitor;
-mod marks;
-mod migrations;
-mod pool;
+pub(crate) mod lock_monitor;
+pub(crate) mod marks;
+pub(crate) mod migrations;
+pub(crate) mod pool;
 mod position_text;
-mod positions;
+pub(crate) mod positions;
 mod publications;
-mod queue;
+pub(crate) mod queue;
 mod receipts;
 mod redriven;
-mod replicas;
-mod row;
+pub(crate) mod replicas;
+pub(crate) mod row;
 mod undecodable;
 mod unpublished;
 #[doc(hidden)]
@@ -62,23 +62,12 @@ use std::time::Duration;
 use outbox_core::{EventId, MAX_NAME_BYTES};
 use sqlx::{AssertSqlSafe, Connection, PgConnection, PgTransaction, Postgres, Transaction};
 
-pub use self::advance::Advance;
 pub use self::error::InboxError;
 pub use self::gap::Gap;
 pub use self::handled::{HandledType, HandledTypes};
-pub use self::host::HandlerHost;
-pub use self::identity::{Entry, EventIdentity};
-pub use self::inbox_queries::{Known, QueuedEvent};
-pub use self::lock_monitor::{GroupTransaction, LockMonitor, LockWait};
-pub use self::marks::{Jump, JumpKind, Mark, Marks, Revision, SubscriptionKey};
-pub use self::migrations::ConsumerMigrations;
-pub use self::pool::HandlerPool;
-pub use self::positions::{Positions, has_asynchronous_standby};
-pub use self::queue::LocalQueue;
-pub use self::replicas::{Configuration, Predecessor, Replicas, SchemaClaim};
-pub use self::row::Incoming;
+use self::identity::Entry;
+pub use self::identity::EventIdentity;
 use crate::SchemaName;
-pub use crate::db::primary::FailoverWatch;
 use crate::db::{sqlstate, statement};
 use crate::migrate::{self, Presence};
 

@@ -61,7 +61,6 @@ impl HandlerPool {
     ///
     /// # Errors
     /// Fails if the connection string is invalid.
-    #[doc(hidden)]
     pub fn for_intake(database: &PgConfig) -> Result<Self, ConfigError> {
         let connector = database.validated_connector()?.with_purpose("intake");
         Ok(Self::from_parts(connector, PoolSource::Own { size: 1, inherited: None }, INTAKE_STATEMENT_TIMEOUT))
@@ -90,7 +89,6 @@ impl HandlerPool {
     ///
     /// # Errors
     /// Fails if the database is unavailable.
-    #[doc(hidden)]
     pub async fn begin_limited(
         &self,
         statement_timeout: Duration,
@@ -108,7 +106,6 @@ impl HandlerPool {
 
     /// Starts a background check for a failover if one is due, and returns whether a new transaction would run on
     /// `host` too. Only later calls see the result of that check.
-    #[doc(hidden)]
     #[must_use]
     pub fn is_current(&self, host: &Arc<HandlerHost>) -> bool {
         self.hosts.start_address_check_if_due(self.connector(), host);
@@ -127,7 +124,6 @@ impl HandlerPool {
 
     /// Lets [`briefly`](Self::briefly) borrow the idle connections of `store`, which must have the same settings. New
     /// connections then also prefer the same server as the store. Call it before the pool is used.
-    #[doc(hidden)]
     pub fn borrow_from(&self, store: &PgStore) {
         self.intake.attach_relay(store);
     }
@@ -137,7 +133,6 @@ impl HandlerPool {
     ///
     /// # Errors
     /// Fails if `call` does, or if the database is unavailable or fails over.
-    #[doc(hidden)]
     pub async fn briefly<T, E: From<StoreError>>(
         &self,
         call: impl AsyncFnOnce(&mut PgConnection) -> Result<T, E>,
@@ -161,7 +156,6 @@ impl HandlerPool {
     ///
     /// # Errors
     /// Returns the connection's error.
-    #[doc(hidden)]
     pub async fn watch(&self, connection: &mut PgConnection) -> Result<FailoverWatch, StoreError> {
         self.intake.register(connection).await
     }

@@ -29,15 +29,15 @@ use crate::admin::operator::Operator;
 use crate::db::error::store_error;
 use crate::db::{session, statement};
 
-/// The table `positions`. It shares its schema with the consumer's [`LocalQueue`](super::LocalQueue). The
+/// The table `positions`. It shares its schema with the consumer's [`LocalQueue`](super::queue::LocalQueue). The
 /// `outbox-consumer` crate uses it.
-#[doc(hidden)]
 #[derive(Debug, Clone)]
 pub struct Positions {
     schema: SchemaName,
 }
 
 impl Positions {
+    /// Creates a handle to the table in `schema`.
     #[must_use]
     pub const fn new(schema: SchemaName) -> Self {
         Self { schema }
@@ -187,7 +187,6 @@ impl Positions {
 ///
 /// # Errors
 /// Returns the database error.
-#[doc(hidden)]
 pub async fn has_asynchronous_standby(conn: &mut PgConnection) -> Result<bool, StoreError> {
     let query = statement::query(include_str!("sql/positions_standbys.sql"));
     let (found,) = session::fetch_one(conn, query).await.map_err(|error| store_error("looking for standbys", error))?;

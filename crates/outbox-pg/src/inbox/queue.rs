@@ -16,14 +16,16 @@ use outbox_core::{Envelope, EventId, StoreError, Undecodable};
 use sqlx::{AssertSqlSafe, Executor as _, PgConnection, PgTransaction, Row as _};
 
 use super::access::begin_locked;
-use super::advance::RowHints;
+use super::advance::{Advance, RowHints};
 use super::completion::Completer;
 use super::identity::Entry;
 use super::inbox_queries::{InboxQueries, Known};
 use super::insert::{InsertSql, Inserter, Intent, Mode, Outcome};
 use super::key_ordering::KeyOrdering;
+use super::lock_monitor::GroupTransaction;
+use super::positions::Positions;
 use super::row::{Incoming, PLACEHOLDER_TYPE, Row, printable};
-use super::{Advance, GroupTransaction, Inbox, Positions, redriven, undecodable};
+use super::{Inbox, redriven, undecodable};
 use crate::SchemaName;
 use crate::db::error::QueryError;
 use crate::db::error::store_error;
@@ -86,7 +88,6 @@ impl LocalQueue {
     }
 
     /// Makes [`Self::complete`] move the event to the table `history`, instead of deleting it.
-    #[doc(hidden)]
     #[must_use]
     pub const fn with_history(mut self) -> Self {
         self.completer.keep_history();
@@ -98,7 +99,6 @@ impl LocalQueue {
     ///
     /// A failover can lose the handling of an event, which is then queued again on the new server. Handling the next
     /// event there first would break their order.
-    #[doc(hidden)]
     #[must_use]
     pub fn with_server_fence(mut self, fence: ServerFence) -> Self {
         self.completer.set_fence(fence);
@@ -118,7 +118,6 @@ impl LocalQueue {
     ///
     /// # Errors
     /// Returns the database error.
-    #[doc(hidden)]
     pub async fn keep_plans(conn: &mut PgConnection) -> Result<(), StoreError> {
         let settings = sqlx::raw_sql(include_str!("sql/queue_session.sql"));
         conn.execute(settings).await.map_err(|error| store_error("configuring the session", error))?;
@@ -141,7 +140,6 @@ impl LocalQueue {
     ///
     /// # Errors
     /// Returns the database error. A prefix of the messages may have been stored, so call again with the same ones.
-    #[doc(hidden)]
     pub async fn store_at(
         &self,
         conn: &mut PgConnection,
@@ -161,7 +159,6 @@ impl LocalQueue {
     ///
     /// # Errors
     /// Returns the database error.
-    #[doc(hidden)]
     pub async fn store_if_new(
         &self,
         conn: &mut PgConnection,
@@ -183,7 +180,6 @@ impl LocalQueue {
     ///
     /// # Errors
     /// Returns the database error.
-    #[doc(hidden)]
     pub async fn probe(&self, conn: &mut PgConnection) -> Result<(), StoreError> {
         let intent = Intent::Received { advance: None };
         let mut tx = begin_locked(conn, &self.schema).await.map_err(store_failed)?;
@@ -192,7 +188,6 @@ impl LocalQueue {
     }
 
     /// Returns the record of how far the consumer has stored each partition at the broker.
-    #[doc(hidden)]
     #[must_use]
     pub fn positions(&self) -> Positions {
         Positions::new(self.schema.clone())
@@ -202,7 +197,6 @@ impl LocalQueue {
     ///
     /// # Errors
     /// Returns the database error.
-    #[doc(hidden)]
     pub async fn begin<'a>(&self, conn: &'a mut PgConnection) -> Result<PgTransaction<'a>, StoreError> {
         begin_locked(conn, &self.schema).await.map_err(|error| store_error("locking the local queue", error))
     }
@@ -212,7 +206,6 @@ impl LocalQueue {
     ///
     /// # Errors
     /// Returns the database error.
-    #[doc(hidden)]
     pub async fn migrate_to_key_order(&self, conn: &mut PgConnection) -> Result<bool, StoreError> {
         self.key_ordering.record(conn).await
     }
@@ -236,7 +229,6 @@ impl LocalQueue {
     ///
     /// # Errors
     /// Returns the database error.
-    #[doc(hidden)]
     pub async fn known(
         &self,
         tx: &mut PgConnection,
@@ -251,7 +243,6 @@ impl LocalQueue {
     ///
     /// # Errors
     /// Returns the database error. A missing inbox is not an error.
-    #[doc(hidden)]
     pub async fn has_received(&self, conn: &mut PgConnection, within: Option<Duration>) -> Result<bool, StoreError> {
         self.inbox.has_received(conn, within).await
     }
@@ -260,7 +251,6 @@ impl LocalQueue {
     ///
     /// # Errors
     /// Returns the database error.
-    #[doc(hidden)]
     pub async fn record(&self, tx: &mut PgConnection, entries: &[(EventId, Entry)]) -> Result<(), StoreError> {
         self.inbox.record(tx, entries).await
     }
@@ -277,7 +267,6 @@ impl LocalQueue {
 /// If the message's aggregate is known, its placeholder *waits* there instead, and the relay tries to deliver it.
 impl LocalQueue {
     /// Turns `event`, which has the ID and the aggregate of `message`, into its waiting placeholder.
-    #[doc(hidden)]
     pub fn make_waiting_message(event: &mut Received, message: &Undecodable) {
         PLACEHOLDER_TYPE.clone_into(&mut event.event_type);
         "application/octet-stream".clone_into(&mut event.content_type);
@@ -293,14 +282,12 @@ impl LocalQueue {
     }
 
     /// Whether an event is a placeholder that waits in the aggregate of its message.
-    #[doc(hidden)]
     #[must_use]
     pub fn is_waiting_message(event: &Envelope) -> bool {
         is_waiting_message(event)
     }
 
     /// Returns the message in a waiting placeholder.
-    #[doc(hidden)]
     #[must_use]
     pub fn waiting_message(placeholder: &Envelope) -> Undecodable {
         undecodable::restore(placeholder.headers.clone(), placeholder.payload.data().clone())
@@ -320,7 +307,6 @@ impl LocalQueue {
     ///
     /// # Errors
     /// Returns the database error.
-    #[doc(hidden)]
     pub async fn take_redriven(
         &self,
         tx: &mut PgConnection,
@@ -336,7 +322,6 @@ impl LocalQueue {
     ///
     /// # Errors
     /// Returns the database error.
-    #[doc(hidden)]
     pub async fn store_redriven(&self, tx: &mut PgConnection, messages: &[Incoming<'_>]) -> Result<u64, StoreError> {
         let outcome = self.inserter().insert_batch(tx, messages, Intent::Redriven).await.map_err(store_failed)?;
         Ok(outcome.queued_count())
@@ -384,7 +369,6 @@ impl LocalQueue {
     ///
     /// # Errors
     /// As for [`complete`](Self::complete).
-    #[doc(hidden)]
     pub async fn complete_all(&self, tx: &mut PgConnection, events: &[&Envelope]) -> Result<u64, sqlx::Error> {
         self.completer.complete_many(tx, events).await
     }
@@ -397,7 +381,6 @@ impl LocalQueue {
     ///
     /// # Errors
     /// Returns the database error.
-    #[doc(hidden)]
     pub async fn begin_group(&self, tx: &mut PgConnection, exclusive: bool) -> sqlx::Result<Option<GroupTransaction>> {
         let query = statement::query(include_str!("sql/group_begin.sql"))
             .persistent(self.are_handler_statements_named)

@@ -33,7 +33,6 @@ const WAIT_AFTER_REFUSAL: Duration = Duration::from_secs(3_600);
 
 /// One replica's entry in the table `replicas` beside an [`Inbox`]. It is part of the storage of the `outbox-consumer`
 /// crate.
-#[doc(hidden)]
 #[derive(Debug, Clone)]
 pub struct Replicas {
     schema: SchemaName,
@@ -41,6 +40,7 @@ pub struct Replicas {
 }
 
 impl Replicas {
+    /// Creates the entry of a new replica.
     #[must_use]
     pub fn new(inbox: &Inbox) -> Self {
         Self { schema: inbox.schema.clone(), id: Uuid::new_v4() }
@@ -202,9 +202,9 @@ impl Replicas {
 }
 
 /// The subscriptions of one running or stopped replica.
-#[doc(hidden)]
 #[derive(Debug, Clone)]
 pub struct Configuration {
+    /// The names of the subscriptions.
     pub subscriptions: Vec<String>,
     /// Includes each of them from which no replica receives any more.
     pub unclaimed: Vec<String>,
@@ -213,7 +213,6 @@ pub struct Configuration {
 }
 
 /// A queue of another consumer, which has had the same subscription.
-#[doc(hidden)]
 #[derive(Debug, Clone)]
 pub struct Predecessor {
     /// That consumer's name.
@@ -230,7 +229,6 @@ pub struct Predecessor {
 ///
 /// A consumer's *identity* is its name, its subscriptions and its handler. A deploy may change any of them, so only a
 /// replica that shares none with the schema's recent replicas belongs to another consumer.
-#[doc(hidden)]
 #[derive(Debug, Clone)]
 pub struct SchemaClaim {
     id: Uuid,

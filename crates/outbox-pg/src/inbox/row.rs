@@ -24,9 +24,9 @@ use crate::db::row::DEFECT_HEADER;
 pub(super) const PLACEHOLDER_TYPE: &str = outbox_core::unstable::UNDECODABLE;
 
 /// A message to store.
-#[doc(hidden)]
 #[derive(Debug, Clone, Copy)]
 pub struct Incoming<'a> {
+    /// The event, or the message that could not be decoded.
     pub delivery: &'a Delivery,
     /// `None` for an undecodable message, whose ID is a hash of all of it.
     pub identity: Option<EventIdentity>,

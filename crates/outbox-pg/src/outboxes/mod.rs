@@ -11,15 +11,11 @@ mod discovery;
 mod failover;
 mod pollers;
 mod probe;
-mod remains;
+pub(crate) mod remains;
 mod watcher;
 
 pub use self::budget::{Budget, Reservation};
 pub use self::database::Database;
 pub use self::discovery::{MAX_OUTBOXES, Row};
 pub use self::probe::Backlog;
-#[doc(hidden)]
-pub use self::remains::Remains;
 pub use self::watcher::{Bell, Notice, Watcher, WatcherOptions};
-#[doc(hidden)]
-pub use crate::store::load::{Candidate, Load, Usage};

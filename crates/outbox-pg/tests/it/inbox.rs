@@ -9,11 +9,9 @@ use outbox_core::{Delivery, EventId, NewEvent, Payload};
 use outbox_fixtures::tier::workload;
 use outbox_pg::SchemaName;
 use outbox_pg::inbox::verify::{Publications, Receipts};
-use outbox_pg::inbox::{
-    Arrival, DEFAULT_RETENTION, EventIdentity, Inbox, InboxError, Incoming, LocalQueue, MIN_RETENTION, Replicas,
-    SchemaClaim,
-};
+use outbox_pg::inbox::{Arrival, DEFAULT_RETENTION, EventIdentity, Inbox, InboxError, MIN_RETENTION};
 use outbox_pg::operator::Selector;
+use outbox_pg::unstable::{Incoming, LocalQueue, Replicas, SchemaClaim};
 use sqlx::{Connection, PgConnection};
 use tokio::sync::Barrier;
 use tokio::task::JoinSet;
@@ -355,7 +353,7 @@ async fn schema_is_refused_only_if_name_subscription_and_handler_all_differ() {
     // A claim of only the subscription, as 0.1.4 stored it.
     let released = Replicas::new(&Inbox::default());
     run(&mut conn, "CREATE SCHEMA outbox").await.unwrap();
-    outbox_pg::inbox::ConsumerMigrations::new(Inbox::default(), Default::default()).apply(&mut conn).await.unwrap();
+    outbox_pg::unstable::ConsumerMigrations::new(Inbox::default(), Default::default()).apply(&mut conn).await.unwrap();
 
     for kept in 0..3 {
         assert_eq!(claim_schema(&mut conn, "shared", billing).await, None);

@@ -1,7 +1,8 @@
 //! Tests of migration scripts that run inside another tool's transaction, or beside a long one.
 
-use outbox_pg::inbox::{ConsumerMigrations, Inbox};
+use outbox_pg::inbox::Inbox;
 use outbox_pg::queues::Queue;
+use outbox_pg::unstable::ConsumerMigrations;
 use outbox_pg::{SchemaName, migrate};
 use sqlx::PgConnection;
 

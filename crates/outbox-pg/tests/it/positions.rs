@@ -4,8 +4,9 @@ use outbox_core::wire::Received;
 use outbox_core::{Delivery, EventId, NewEvent, Payload, Position, Span};
 use outbox_fixtures::wait::until;
 use outbox_pg::SchemaName;
-use outbox_pg::inbox::{
-    Advance, ConsumerMigrations, Inbox, Incoming, Jump, JumpKind, LocalQueue, Mark, Revision, SubscriptionKey,
+use outbox_pg::inbox::Inbox;
+use outbox_pg::unstable::{
+    Advance, ConsumerMigrations, Incoming, Jump, JumpKind, LocalQueue, Mark, Revision, SubscriptionKey,
 };
 use sqlx::PgConnection;
 use uuid::Uuid;

@@ -160,8 +160,8 @@ impl AdminService {
 
     /// Returns where the routes go, and have gone.
     #[cfg(feature = "cli")]
-    pub(crate) async fn read_destinations(&mut self) -> Result<outbox_pg::Destinations> {
-        read!(self.database, outbox_pg::Destinations::read).await
+    pub(crate) async fn read_destinations(&mut self) -> Result<outbox_pg::unstable::Destinations> {
+        read!(self.database, outbox_pg::unstable::Destinations::read).await
     }
 
     /// Lists the routes, each with its backlog and its most urgent problem.

@@ -9,7 +9,8 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use outbox_core::Publisher;
-use outbox_pg::outboxes::{Bell, Candidate, Database, Load, Usage};
+use outbox_pg::outboxes::{Bell, Database};
+use outbox_pg::unstable::{Candidate, Load, Usage};
 use outbox_pg::{PgStore, SchemaName};
 use tokio::sync::{Mutex, Semaphore};
 use tokio::time::sleep;

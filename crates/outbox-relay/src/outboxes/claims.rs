@@ -1,6 +1,6 @@
 //! Decides when this process claims an outbox from a busier one. It does no I/O.
 //!
-//! The owner decides whether the outbox moves, with current loads: see `outbox_pg::outboxes::Candidate`. The loads here
+//! The owner decides whether the outbox moves, with current loads: see `outbox_pg::unstable::Candidate`. The loads here
 //! are a few seconds old, so they only limit how often the owner is asked.
 
 use std::time::Duration;

@@ -16,7 +16,8 @@ use std::time::Duration;
 use futures_util::FutureExt as _;
 use outbox_core::{ErrorKind, Publisher};
 use outbox_pg::SchemaName;
-use outbox_pg::outboxes::{Database, Remains};
+use outbox_pg::outboxes::Database;
+use outbox_pg::unstable::Remains;
 use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep, timeout};
 

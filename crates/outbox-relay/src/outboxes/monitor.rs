@@ -9,7 +9,7 @@
 
 use std::time::Duration;
 
-use outbox_pg::outboxes::{Candidate, Usage};
+use outbox_pg::unstable::{Candidate, Usage};
 use tokio::sync::SemaphorePermit;
 use tokio::time::{Instant, sleep, timeout};
 

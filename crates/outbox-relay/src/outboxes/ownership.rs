@@ -4,7 +4,7 @@
 
 use std::time::Duration;
 
-use outbox_pg::outboxes::Candidate;
+use outbox_pg::unstable::Candidate;
 use tokio::time::Instant;
 
 use super::relay_status::{awaits_store, has_failing_peer, has_fault, is_owner, is_standby};

@@ -15,9 +15,10 @@ use std::time::Duration;
 
 use outbox_core::{ConfigError, Publisher, Routes};
 use outbox_pg::queues::Queues;
+use outbox_pg::unstable::ServerFence;
 #[cfg(feature = "wal")]
 use outbox_pg::wal::{Capture, CaptureConfig};
-use outbox_pg::{Doorbell, Partition, PgConfig, PgStore, Retention, Sampler, ServerFence, SharedConnections};
+use outbox_pg::{Doorbell, Partition, PgConfig, PgStore, Retention, Sampler, SharedConnections};
 use tokio_util::sync::CancellationToken;
 
 use super::health::PgRelayHealth;

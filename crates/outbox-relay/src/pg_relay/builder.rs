@@ -7,9 +7,10 @@ use std::time::Duration;
 use futures_util::FutureExt as _;
 use outbox_core::{ConfigError, Errors, IntoPublisher, Publisher};
 use outbox_pg::queues::Queue;
+use outbox_pg::unstable::ServerFence;
 #[cfg(feature = "wal")]
 use outbox_pg::wal::CaptureConfig;
-use outbox_pg::{Partition, PgConfig, ServerFence, SharedConnections};
+use outbox_pg::{Partition, PgConfig, SharedConnections};
 use tokio_util::sync::CancellationToken;
 
 use super::PgRelay;

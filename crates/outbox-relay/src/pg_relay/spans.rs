@@ -3,7 +3,7 @@
 use std::sync::Arc;
 
 use outbox_core::{Envelope, Outcome, Publisher};
-use outbox_pg::EventTrace;
+use outbox_pg::unstable::EventTrace;
 use tracing::Span;
 use tracing::field::Empty;
 

@@ -11,7 +11,7 @@ use std::sync::atomic::{AtomicBool, Ordering::Relaxed};
 
 use outbox_core::StoreError;
 use outbox_pg::SchemaName;
-use outbox_pg::inbox::{Replicas, SchemaClaim};
+use outbox_pg::unstable::{Replicas, SchemaClaim};
 use sqlx::PgConnection;
 
 use super::config::SourceConfig;

@@ -7,7 +7,8 @@ use std::collections::{HashMap, HashSet};
 
 use outbox_core::wire::Received;
 use outbox_core::{Delivery, EventId, StoreError};
-use outbox_pg::inbox::{Entry, EventIdentity, Known, LocalQueue};
+use outbox_pg::inbox::EventIdentity;
+use outbox_pg::unstable::{Entry, Known, LocalQueue};
 use sqlx::PgConnection;
 
 use super::decoder::Decoded;
@@ -163,7 +164,7 @@ pub(super) fn rename(event: &mut Received, id: EventId) {
 #[cfg(test)]
 mod tests {
     use outbox_core::{NewEvent, Payload};
-    use outbox_pg::inbox::QueuedEvent;
+    use outbox_pg::unstable::QueuedEvent;
     use uuid::Uuid;
 
     use super::*;

@@ -5,7 +5,8 @@
 
 use outbox_core::StoreError;
 use outbox_pg::SchemaName;
-use outbox_pg::inbox::{Configuration, Gap, Inbox, Mark, Positions, Replicas, SubscriptionKey};
+use outbox_pg::inbox::{Gap, Inbox};
+use outbox_pg::unstable::{Configuration, Mark, Positions, Replicas, SubscriptionKey};
 use sqlx::PgConnection;
 
 use super::decoder::id::derived_id;

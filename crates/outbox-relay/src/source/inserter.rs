@@ -1,7 +1,7 @@
 //! Inserts a received batch into the consumer's local queue.
 
 use outbox_core::{StoreError, StoreErrorKind};
-use outbox_pg::inbox::{Advance, Incoming, LocalQueue};
+use outbox_pg::unstable::{Advance, Incoming, LocalQueue};
 use sqlx::{PgConnection, PgTransaction};
 
 use super::clash;

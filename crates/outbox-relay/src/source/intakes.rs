@@ -3,7 +3,7 @@
 use std::sync::Arc;
 
 use outbox_core::{ConfigError, Subscriber};
-use outbox_pg::inbox::{LocalQueue, SubscriptionKey};
+use outbox_pg::unstable::{LocalQueue, SubscriptionKey};
 use outbox_pg::{PgConfig, PgStore};
 use parking_lot::Mutex;
 

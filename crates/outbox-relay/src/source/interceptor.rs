@@ -11,7 +11,7 @@ use std::sync::Arc;
 
 use async_trait::async_trait;
 use outbox_core::{Capabilities, Envelope, ErrorKind, Outcome, PublishError, PublishReport, Publisher, Receipt};
-use outbox_pg::inbox::LocalQueue;
+use outbox_pg::unstable::LocalQueue;
 
 use super::redriven::Redecoder;
 use super::routing::Routing;

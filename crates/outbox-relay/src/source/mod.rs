@@ -55,7 +55,7 @@ use std::sync::Arc;
 
 use futures_util::future::join_all;
 use outbox_core::{BrokerObject, ConfigError, KnownUse, Provision, ProvisionError, Publisher, TypeNames};
-use outbox_pg::inbox::LocalQueue;
+use outbox_pg::unstable::LocalQueue;
 use outbox_pg::{PgConfig, PgStore};
 use tokio_util::sync::CancellationToken;
 

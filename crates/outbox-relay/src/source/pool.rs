@@ -4,7 +4,7 @@ use std::sync::Arc;
 
 use outbox_core::ConfigError;
 use outbox_pg::PgConfig;
-use outbox_pg::inbox::HandlerPool;
+use outbox_pg::unstable::HandlerPool;
 
 /// Opens connections to the primary database server, and follows a failover. A consumer's handlers use the same type,
 /// but a pool of their own.

@@ -3,7 +3,7 @@
 //! The statement that inserts a batch advances the positions too. A checkpoint corrects them as the tracker proposes.
 
 use outbox_core::{Coverage, StoreError};
-use outbox_pg::inbox::{Advance, LocalQueue, Positions, SubscriptionKey};
+use outbox_pg::unstable::{Advance, LocalQueue, Positions, SubscriptionKey};
 use sqlx::PgConnection;
 
 use super::database::Checkpoint;

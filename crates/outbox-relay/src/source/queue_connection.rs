@@ -8,7 +8,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use outbox_core::StoreError;
-use outbox_pg::inbox::{FailoverWatch, LocalQueue};
+use outbox_pg::unstable::{FailoverWatch, LocalQueue};
 use sqlx::{Connection as _, PgConnection};
 use tokio::time::timeout;
 

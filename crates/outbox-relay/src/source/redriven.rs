@@ -11,7 +11,8 @@ use std::sync::Arc;
 
 use outbox_core::wire::Received;
 use outbox_core::{Delivery, Envelope, ErrorKind, NewEvent, Payload, PublishError, StoreError, Undecodable};
-use outbox_pg::inbox::{HandledType, Incoming, LocalQueue};
+use outbox_pg::inbox::HandledType;
+use outbox_pg::unstable::{Incoming, LocalQueue};
 use serde::de::IgnoredAny;
 use sqlx::PgConnection;
 use tokio::sync::Mutex;

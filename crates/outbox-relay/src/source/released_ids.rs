@@ -11,7 +11,7 @@ use std::collections::HashMap;
 
 use outbox_core::EventId;
 use outbox_core::wire::Received;
-use outbox_pg::inbox::{Known, QueuedEvent};
+use outbox_pg::unstable::{Known, QueuedEvent};
 
 use super::decoder::EventField;
 use super::decoder::id::derived_id;

@@ -5,7 +5,8 @@ use std::time::Duration;
 
 use async_trait::async_trait;
 use outbox_core::Coverage;
-use outbox_pg::inbox::{HandledType, LocalQueue, SubscriptionKey, has_asynchronous_standby};
+use outbox_pg::inbox::HandledType;
+use outbox_pg::unstable::{LocalQueue, SubscriptionKey, has_asynchronous_standby};
 use tokio::time::Instant;
 
 use super::admission::Gate;

@@ -2,9 +2,9 @@
 
 use std::time::Duration;
 
-use outbox_pg::inbox::Predecessor;
 use outbox_pg::inbox::directory::{queued_events, stranded_events};
 use outbox_pg::operator::begin_read_only;
+use outbox_pg::unstable::Predecessor;
 use outbox_pg::{QueryError, SchemaName};
 use sqlx::PgConnection;
 

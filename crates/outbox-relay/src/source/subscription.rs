@@ -7,7 +7,8 @@
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering::Relaxed};
 
 use outbox_core::{Position, Progress, SubscribeError};
-use outbox_pg::inbox::{Gap, Jump, JumpKind};
+use outbox_pg::inbox::Gap;
+use outbox_pg::unstable::{Jump, JumpKind};
 use parking_lot::Mutex;
 use tokio::sync::watch;
 

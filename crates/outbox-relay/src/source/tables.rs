@@ -2,7 +2,8 @@
 
 use std::error::Error;
 
-use outbox_pg::inbox::{ConsumerMigrations, Inbox};
+use outbox_pg::inbox::Inbox;
+use outbox_pg::unstable::ConsumerMigrations;
 use outbox_pg::{SchemaName, migrate};
 use sqlx::PgConnection;
 

@@ -15,8 +15,9 @@ use std::time::Duration;
 
 use outbox_core::unstable::{causes, join_causes};
 use outbox_pg::SchemaName;
-use outbox_pg::inbox::{ConsumerMigrations, Inbox, LocalQueue, directory};
+use outbox_pg::inbox::{Inbox, directory};
 use outbox_pg::retention::longest_inbox_keep;
+use outbox_pg::unstable::{ConsumerMigrations, LocalQueue};
 use parking_lot::Mutex;
 use sqlx::{Connection as _, PgConnection};
 use tokio::time::{sleep, timeout};

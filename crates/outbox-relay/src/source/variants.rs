@@ -16,7 +16,7 @@
 use std::collections::HashMap;
 
 use outbox_core::{Delivery, EventId, StoreError};
-use outbox_pg::inbox::{Entry, LocalQueue};
+use outbox_pg::unstable::{Entry, LocalQueue};
 use sqlx::PgConnection;
 
 use super::decoder::id::{derived_id, replace_id};

@@ -5,8 +5,9 @@
 
 use clap::Subcommand;
 use outbox_core::rfc3339_micros;
-use outbox_pg::inbox::{Gap, Positions};
+use outbox_pg::inbox::Gap;
 use outbox_pg::operator::Operator;
+use outbox_pg::unstable::Positions;
 use serde_json::{Value, json};
 
 use crate::admin::escape::one_line;

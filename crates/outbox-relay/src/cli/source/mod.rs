@@ -8,7 +8,8 @@ use outbox_core::{
     BrokerObject, KnownUse, Mapped, ObjectState, Progress, Provision, ProvisionError, StoreError, StoreErrorKind,
     Subscriber,
 };
-use outbox_pg::inbox::{ConsumerMigrations, Inbox, has_asynchronous_standby};
+use outbox_pg::inbox::Inbox;
+use outbox_pg::unstable::{ConsumerMigrations, has_asynchronous_standby};
 use outbox_pg::{PgConfig, Role, SchemaName};
 
 use self::reloading::ReloadingSubscriber;

@@ -9,7 +9,7 @@ use std::time::{Duration, SystemTime};
 
 use outbox_core::{StoreError, StoreErrorKind};
 use outbox_pg::PgConfig;
-use outbox_pg::outboxes::Remains;
+use outbox_pg::unstable::Remains;
 use tokio::time::Instant;
 
 use crate::outboxes::id::OutboxId;

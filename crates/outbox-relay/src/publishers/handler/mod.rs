@@ -93,7 +93,7 @@ impl HandlerPublisher {
 
         // The handler's spans continue the event's trace. The code for that is part of the optional `outbox-pg`.
         #[cfg(feature = "postgres")]
-        let handling = outbox_pg::EventTrace::of(event).around(handling);
+        let handling = outbox_pg::unstable::EventTrace::of(event).around(handling);
 
         let Ok(finished) = tokio::time::timeout(self.timeout, handling).await else {
             let detail = format!("the handler did not return within {:?}", self.timeout);

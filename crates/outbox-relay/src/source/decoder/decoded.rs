@@ -3,7 +3,8 @@
 use outbox_core::Delivery;
 use outbox_core::unstable::UNDECODABLE;
 use outbox_core::wire::Received;
-use outbox_pg::inbox::{EventIdentity, Incoming};
+use outbox_pg::inbox::EventIdentity;
+use outbox_pg::unstable::Incoming;
 
 /// A message that is ready to be stored.
 #[derive(Debug, Clone, PartialEq, Eq)]

@@ -34,7 +34,7 @@ use std::fmt;
 use outbox_core::unstable::has_unknown_aggregate;
 use outbox_core::wire::text_or_hex;
 use outbox_core::{Decoding, Delivery, Envelope, Headers, InvalidEvent, NewEvent, Payload};
-use outbox_pg::inbox::LocalQueue;
+use outbox_pg::unstable::LocalQueue;
 
 use self::aggregate_type::AggregateTypesFor;
 pub(super) use self::decoded::{Decoded, EventField, Variant};

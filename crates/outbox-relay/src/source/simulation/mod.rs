@@ -13,7 +13,7 @@ use std::time::Duration;
 use outbox_core::wire::Received;
 use outbox_core::{Delivery, EventId, NewEvent, Payload, Position, Subscriber};
 use outbox_fixtures::tier::workload;
-use outbox_pg::inbox::JumpKind;
+use outbox_pg::unstable::JumpKind;
 use outbox_testkit::memory::MemoryLog;
 use tokio::task::JoinSet;
 use tokio_util::sync::CancellationToken;

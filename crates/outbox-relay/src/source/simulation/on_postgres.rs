@@ -4,7 +4,8 @@ use std::sync::Arc;
 
 use outbox_core::wire::Received;
 use outbox_core::{Coverage, Cursor, Deletion, Delivery, EventId, Log, NewEvent, Payload, Position, Progress, Span};
-use outbox_pg::inbox::{HandlerPool, Inbox, LocalQueue, SubscriptionKey};
+use outbox_pg::inbox::Inbox;
+use outbox_pg::unstable::{HandlerPool, LocalQueue, SubscriptionKey};
 use outbox_pg::{PgConfig, SchemaName};
 use outbox_testkit::services::postgres::require_database;
 use uuid::Uuid;

@@ -12,7 +12,8 @@ use outbox_core::{
     Coverage, Delivery, Envelope, ErrorKind, EventId, NewEvent, Payload, Position, Progress, PublishError, Span, Start,
     SubscribeError, Subscriber,
 };
-use outbox_pg::inbox::{HandledType, Jump, Mark, Marks};
+use outbox_pg::inbox::HandledType;
+use outbox_pg::unstable::{Jump, Mark, Marks};
 use outbox_testkit::memory::{Backup, MemoryStore};
 use tokio::time::Instant;
 use uuid::Uuid;

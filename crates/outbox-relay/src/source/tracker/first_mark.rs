@@ -5,7 +5,7 @@
 use std::collections::BTreeMap;
 
 use outbox_core::{Cursor, Log, Position};
-use outbox_pg::inbox::{JumpKind, Mark};
+use outbox_pg::unstable::{JumpKind, Mark};
 
 use super::lineage;
 use super::partition::{Conditions, MarkDraft, precedes_first_batch};

@@ -1,6 +1,6 @@
 //! Everything from which a checkpoint decides how a subscription's marks must change.
 
-use outbox_pg::inbox::Marks;
+use outbox_pg::unstable::Marks;
 
 use super::lineage::SubscriptionNames;
 use super::report::{BrokerState, PendingRanges};

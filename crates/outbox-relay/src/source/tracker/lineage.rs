@@ -13,7 +13,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use outbox_core::unstable::SubscriptionAddress;
 use outbox_core::{Cursor, Log};
-use outbox_pg::inbox::{Mark, Marks};
+use outbox_pg::unstable::{Mark, Marks};
 
 /// The name of a subscription, and those of all the consumer's current ones.
 #[derive(Debug)]

@@ -4,7 +4,7 @@
 //! survey therefore proves a change only if it did not fit before the survey either.
 
 use outbox_core::{Cursor, Log, Position};
-use outbox_pg::inbox::Mark;
+use outbox_pg::unstable::Mark;
 
 /// What a survey shows about the log that a mark is for.
 pub(super) enum LogChange {

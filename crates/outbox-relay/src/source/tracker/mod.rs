@@ -33,7 +33,7 @@ mod tests;
 use std::collections::BTreeMap;
 
 use outbox_core::{Coverage, Log, Position, Progress, Span, Start};
-use outbox_pg::inbox::{Mark, Marks};
+use outbox_pg::unstable::{Mark, Marks};
 
 use self::creation::Creation;
 use self::input::Input;

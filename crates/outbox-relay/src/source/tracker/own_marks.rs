@@ -6,7 +6,7 @@
 use std::collections::BTreeMap;
 
 use outbox_core::{Cursor, Log};
-use outbox_pg::inbox::{Mark, Revision};
+use outbox_pg::unstable::{Mark, Revision};
 
 use super::first_mark::UnmarkedPartition;
 use super::input::Input;

@@ -12,7 +12,7 @@
 //! 3. The subscription would go on at 130. As long as the mark is below 150, it must rewind to the mark instead.
 
 use outbox_core::{Deletion, Log, Position, Span};
-use outbox_pg::inbox::{Jump, JumpKind, Mark};
+use outbox_pg::unstable::{Jump, JumpKind, Mark};
 
 use super::log_change::LogChange;
 

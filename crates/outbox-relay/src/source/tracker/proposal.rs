@@ -1,7 +1,7 @@
 //! The result of a checkpoint.
 
 use outbox_core::Position;
-use outbox_pg::inbox::{Jump, Marks, Revision};
+use outbox_pg::unstable::{Jump, Marks, Revision};
 
 use super::partition::StaleSurvey;
 use super::rule::Decision;

@@ -10,7 +10,7 @@
 //! The comparison is made after each survey, and for a batch that cannot be stored as it is.
 
 use outbox_core::{Cursor, Log, Position};
-use outbox_pg::inbox::{Mark, Marks, Revision};
+use outbox_pg::unstable::{Mark, Marks, Revision};
 
 use super::input::Input;
 use super::lineage;

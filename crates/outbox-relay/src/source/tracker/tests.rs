@@ -1,7 +1,7 @@
 //! The brokers and changes that the source's simulation does not model.
 
 use outbox_core::Cursor;
-use outbox_pg::inbox::{Jump, JumpKind};
+use outbox_pg::unstable::{Jump, JumpKind};
 
 use super::*;
 

@@ -2,7 +2,7 @@
 
 use std::sync::Arc;
 
-use outbox_pg::inbox::Positions;
+use outbox_pg::unstable::Positions;
 use serde::Serialize;
 
 use crate::admin::AdminService;
