@@ -7,8 +7,8 @@
 //!
 //! A claim is *refused* while another consumer has a recent claim to the same subscription or schema.
 //!
-//! The latest claim to a schema is kept, and names its subscriptions. It leads a renamed consumer to its former queue,
-//! and shows which subscriptions a deploy has left behind.
+//! The latest claim to a schema is kept, and names its subscriptions. It leads a renamed consumer to its former queue.
+//! The latest expired claim is kept too, and shows which subscriptions a deploy has left behind.
 
 use std::time::Duration;
 

@@ -81,6 +81,23 @@ async fn consumer_follows_its_broker_on_redis() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+async fn move_after_a_long_stop_raises_a_possible_gap_on_redis() {
+    let server = outbox_fixtures::redis::private_server_with(&[]);
+    let old = Subscription::provision("redis").await;
+    let new = old.provision_again_at(&server.url()).await;
+    let mut consumer = Consumer { db: Database::shared("moved_late"), has_positions: true, purged: HashSet::new() };
+
+    send(&old, 3).await;
+    consumer.handles(&old, 3).await;
+    consumer.db.psql("UPDATE inbox.replicas SET seen_at = seen_at - interval '2 hours'");
+
+    send(&new, 2).await;
+    consumer.handles(&new, 5).await;
+    let _relay = consumer.start(&new).await;
+    wait_for(&consumer.db, JUMPS, "possible-gap").await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
 async fn consumer_follows_its_broker_on_nats() {
     let server = outbox_fixtures::nats::private_server_with(nats::Version::New, "");
     Box::pin(consumer_follows_its_broker("nats", &server.url())).await;
