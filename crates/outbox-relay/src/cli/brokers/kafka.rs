@@ -210,7 +210,7 @@ const KEYS: &[Key] = &[
         "provision_topics",
         Kind::List,
         KeyDefault::Described("none"),
-        "Topics that [`provision`](../guides/provisioning.md) creates if `topic` has placeholders.",
+        "Topics that [`provision`](../brokers/README.md#setup) creates if `topic` has placeholders.",
     ),
     key(
         KAFKA,

@@ -71,7 +71,7 @@ const KEYS: &[Key] = &[
         "stream_subjects",
         Kind::List,
         KeyDefault::Described("all that share the first token of `topic`"),
-        "Subjects of the stream that [`provision`](../guides/provisioning.md) creates. Its name is `expected_stream`, or the first token in uppercase.",
+        "Subjects of the stream that [`provision`](../brokers/README.md#setup) creates. Its name is `expected_stream`, or the first token in uppercase.",
     ),
     key(
         NATS,

@@ -70,7 +70,7 @@ const KEYS: &[Key] = &[
         "subscriptions",
         Kind::List,
         KeyDefault::Described("none"),
-        "Subscriptions that [`provision`](../guides/provisioning.md) creates, with message ordering. Requires a topic without placeholders.",
+        "Subscriptions that [`provision`](../brokers/README.md#setup) creates, with message ordering. Requires a topic without placeholders.",
     ),
     key(
         PUBSUB,

@@ -76,7 +76,7 @@ const KEYS: &[Key] = &[
         "bindings",
         Kind::List,
         KeyDefault::Described("none"),
-        "Queues that [`provision`](../guides/provisioning.md) creates and binds to the exchange, each `QUEUE=KEY`. It binds a queue without a key to every event. Events wait while one of their queues is missing.",
+        "Queues that [`provision`](../brokers/README.md#setup) creates and binds to the exchange, each `QUEUE=KEY`. It binds a queue without a key to every event. Events wait while one of their queues is missing.",
     ),
     receivers::on_unroutable(RABBITMQ),
     key(
