@@ -23,10 +23,6 @@ mod consumer_reference {}
 #[doc = include_str!("../../docs/guides/service.md")]
 mod service {}
 
-#[cfg(all(doctest, feature = "manual"))]
-#[doc = include_str!("../../docs/guides/provisioning.md")]
-mod provisioning {}
-
 #[cfg(doctest)]
 #[doc = include_str!("../../docs/guides/testing.md")]
 mod testing {}
@@ -36,8 +32,8 @@ mod testing {}
 mod embedding {}
 
 #[cfg(all(doctest, feature = "manual"))]
-#[doc = include_str!("../../docs/guides/queued-destinations.md")]
-mod queued_destinations {}
+#[doc = include_str!("../../docs/concepts/routing.md")]
+mod routing {}
 
 #[cfg(doctest)]
 #[doc = include_str!("../../docs/guides/outboxes.md")]

@@ -19,7 +19,7 @@ use crate::{Buckets, Envelope, StoreError};
 /// A reader of the outbox, with its own cursor, for the buckets that one relay owns on one route.
 ///
 /// A lane starts from ID zero and is used sequentially by one task. It tracks the IDs that the relay holds; all others
-/// are *unknown*. See `docs/concepts/lifecycle.md`.
+/// are *unknown*.
 ///
 /// # Cancel safety
 /// If a read is dropped or fails, its events are read again. The request's `forget` and `dropped` lists still apply,

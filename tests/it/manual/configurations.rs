@@ -7,7 +7,7 @@ use outbox_fixtures::certificates::Authority;
 use crate::fixtures::pages::{blocks, page};
 use crate::fixtures::relay::binary;
 
-const PAGES: [&str; 15] = [
+const PAGES: [&str; 14] = [
     "brokers/kafka.md",
     "brokers/moving.md",
     "brokers/nats.md",
@@ -21,7 +21,6 @@ const PAGES: [&str; 15] = [
     "guides/capture.md",
     "guides/other-producers.md",
     "guides/outboxes.md",
-    "guides/queued-destinations.md",
     "operations/tuning.md",
 ];
 

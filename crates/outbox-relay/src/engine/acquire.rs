@@ -4,6 +4,10 @@
 //!
 //! A rolling deploy stops the active relays as soon as the standby is ready. The standby must therefore not report that
 //! it is ready unless it can reach the destination, so it checks that while it waits.
+//!
+//! If an old relay restarts during a halted rollout, a new relay may take over. It hands all routes back if one fails
+//! without ever having delivered. A relay with `stdout:` never takes events that have had another destination, and
+//! loses its route to any other relay. The same holds for `memory:`, except that it may follow `stdout:`.
 
 use std::sync::Arc;
 use std::time::Duration;

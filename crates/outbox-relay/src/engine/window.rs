@@ -3,6 +3,23 @@
 //! If an acknowledged event's row is stuck, its payload has left memory, but it would still be a duplicate after a
 //! crash. It therefore counts against `max_events`, but against neither the byte limit nor the lower limit that applies
 //! under throttling. Only active events count against those.
+//!
+//! # Duplicates
+//!
+//! The window bounds the duplicates after a crash, a takeover or lost acknowledgements. A restart or lossless failover
+//! of a producer's database causes none, provided that the relay survives and no other takes over. These cases have
+//! bounds of their own:
+//!
+//! - The relay's future is dropped: one window, plus the events sent while its tasks stop.
+//! - A live relay is mistaken for crashed: one window, plus the events sent between reconnecting and its next renewal.
+//! - A consumer's database restarts or fails over: one window, at its webhook or broker.
+//! - The publisher panics: one batch.
+//! - An event keeps breaking the connection: one per resend, and two of each event sent with it.
+//! - The reader of stdout stops: one write per timeout, which is up to 4 KiB of lines or one longer line.
+//! - A row stays locked for 5 s, or a failure cannot be recorded: one per affected event and handover.
+//! - A trigger suppresses the deletion: one per full sweep.
+//! - Capture takes over from Debezium: the events that the connector sent but did not confirm to its slot.
+//! - A captured row moves between partitions: one per row.
 
 use outbox_core::Buckets;
 

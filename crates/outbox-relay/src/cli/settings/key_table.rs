@@ -531,6 +531,6 @@ pub(crate) const KEYS: &[Key] = &[
         "queue",
         Kind::Switch,
         KeyDefault::Described("false"),
-        "Only in a `[[route.destination]]`. Gives it [a queue of its own](../guides/queued-destinations.md), so that its outages delay no other destination.",
+        "Only in a `[[route.destination]]`. Gives it [a queue of its own](../concepts/routing.md#queued-destinations), so that its outages delay no other destination.",
     ),
 ];

@@ -1,4 +1,7 @@
 //! Moves scheduled events into the `events` table when they are due (*promotes* them). One task serves all routes.
+//!
+//! The owner of the first route's first bucket does this every `poll_interval`, under an advisory lock. While a
+//! constraint or trigger refuses one event, others can be up to 5 s late.
 
 use std::sync::Arc;
 use std::sync::atomic::AtomicBool;
