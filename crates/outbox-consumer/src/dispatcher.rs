@@ -12,6 +12,14 @@
 //! An event without an outcome is deferred, which uses no attempt.
 //!
 //! The futures of these steps are large. `Box::pin` keeps each on the heap, so that it does not inflate its caller's.
+//!
+//! # Design
+//!
+//! - The transaction deletes the queued row as its last statement. If the row is gone, it rolls back, so only one
+//!   attempt commits. That statement also fails after an ignored SQL error.
+//! - A group rolls back whole, because savepoints would cost two round trips per event. Groups are opt-in, because
+//!   locks last longer and a neighbour's failure repeats external calls.
+//! - Events with different wrapper keys never share a transaction, because PostgreSQL cannot undo a `SET LOCAL` alone.
 
 use std::borrow::Cow;
 use std::fmt;

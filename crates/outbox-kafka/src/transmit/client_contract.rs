@@ -1,5 +1,8 @@
 //! The undocumented client behaviours that ordered batches depend on. If an upgrade of krafka fails one of these tests,
 //! ordered batches are unsafe with that version.
+//!
+//! Each upgrade also needs the conformance suite, the fake-broker tests and a review of `last_error_code`, which parses
+//! the broker's code from a timeout's text.
 
 use std::time::Duration;
 

@@ -13,6 +13,10 @@
 //!
 //! Steps 1 and 2 use a `Batched` producer, which puts many records into a batch. Step 4 uses the `Single` producer,
 //! which gives each record its own. A record that is too large for a normal request has a third producer.
+//!
+//! Order holds only within a batch, because the client sends the partition's next batch after a permanent failure. A
+//! record that has timed out can arrive late. That can add a duplicate but cannot reorder first deliveries, because its
+//! successor is in the same batch or waits for an acknowledgement.
 
 mod batching;
 mod failure;

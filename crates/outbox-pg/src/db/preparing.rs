@@ -6,6 +6,9 @@
 //! 1. Connections are assumed to be direct, until a miss or a change of backend reveals a pooler.
 //! 2. A miss starts a *warm-up*, in which the next few calls prepare whatever their backend lacks.
 //! 3. If the pooler refuses `PREPARE`, or misses are too frequent, preparing pauses for ten minutes.
+//!
+//! Capture and consumers bind event data, which needs the driver's statements instead. They prepare those only after
+//! comparing the backends of two connections has shown no pooler.
 
 use std::time::Duration;
 

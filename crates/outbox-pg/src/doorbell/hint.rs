@@ -2,6 +2,11 @@
 //!
 //! It lets a relay wake only the routes that may own the event. A route owns the events whose types match its filter,
 //! and whose aggregates hash into one of its buckets.
+//!
+//! Without hints, every route of every relay would read after each commit. The trigger that sends them runs per row,
+//! because a statement trigger would have to fill a transition table even while relays are awake. Its `WHEN` clause
+//! tries the lock, which avoids a PL/pgSQL call. The lock's key is the table's OID, because a `regclass` reference
+//! survives schema renames and restores.
 
 use outbox_core::{Buckets, Selection};
 

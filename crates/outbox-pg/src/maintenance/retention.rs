@@ -4,6 +4,21 @@
 //!
 //! A purge cannot be undone, so no relay purges by its own setting alone. Each run states the relay's retention periods
 //! in `config_in_force`, and gets the longest ones that relays have stated within a day.
+//!
+//! # Partitions
+//!
+//! Two `SECURITY DEFINER` functions create and drop partitions. They have a fixed `search_path` and accept no names.
+//! Relays call them under a non-blocking advisory lock.
+//!
+//! Lock waits end after 100 ms and are retried later, because history writes would queue behind them.
+//! `DETACH CONCURRENTLY` is unavailable with a default partition.
+//!
+//! The default partition ensures that writes never fail for lack of a partition, but attaching a new one scans it under
+//! a lock. Below 8 MB, matching rows are moved. Above that, a `NOT VALID` constraint is added and validated separately
+//! to avoid the locked scan.
+//!
+//! Each partition has a primary key, because a logical subscriber needs one to apply a deletion. The partitioned table
+//! has none: a dump with `--clean` drops the partitions' keys first, which PostgreSQL refuses for inherited keys.
 
 use std::convert::Infallible;
 use std::sync::Arc;

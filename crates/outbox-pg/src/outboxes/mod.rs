@@ -3,6 +3,18 @@
 //!
 //! An outbox without work *sleeps*: it has no relay, no lease and no connection. An outbox with recent work is
 //! *awake*: an ordinary relay runs on it, and borrows a connection for each call.
+//!
+//! Each lease carries its process's load, and the owner hands an outbox to a less loaded process. These designs were
+//! rejected:
+//!
+//! - Turns, each with its own connection. Slightly busy tenants would acquire leases for every few events, and a tenant
+//!   that waits for a broker would occupy a turn.
+//! - Assigning outboxes to processes by a hash. That needs a registry of processes, and ignores which outboxes are
+//!   busy.
+//! - Every process joining every busy outbox. Each row would be scanned once per process.
+//!
+//! A backend caches the plans and catalog entries of every schema that it serves, so a connection serves at most 100
+//! outboxes.
 
 mod budget;
 mod channel;

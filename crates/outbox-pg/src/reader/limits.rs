@@ -3,6 +3,10 @@
 //! - [`ReadLimit`] makes reads smaller and gives them more time after a timeout.
 //! - [`ScanRange`] limits how many IDs one read scans, so that it ends even if it finds few events. Most rows can be
 //!   other routes' events, or *dead*: deleted, but not yet vacuumed.
+//!
+//! The range counts from the cursor, so a stalled watermark cannot stop progress. After a read that reaches no limit,
+//! the cursor moves at least to the low watermark. Using the highest visible ID would cost another statement, and could
+//! leave the cursor behind a growing run of dead rows.
 
 use std::time::Duration;
 

@@ -8,6 +8,10 @@
 //! expired lease deletes the row, and only then are its buckets free. A renewal and that deletion serialize on the row
 //! lock: either the deletion sees the new `lease_end` and keeps the row, or the renewal finds no row and reports the
 //! lease as lost. A relay has one row per route, so a route that stops renewing does not affect the others.
+//!
+//! Write-backs lock their buckets by token (`FOR SHARE`). Reads are not fenced. Neither is the deletion of an
+//! acknowledged event, which is correct under any owner. It matches both `id` and `event_id`, because a restore can
+//! reuse IDs.
 
 use std::sync::Arc;
 use std::time::Duration;

@@ -5,6 +5,10 @@
 //!   their renewal or have yielded.
 //! - A relay with a fault needs to know whether another relay could deliver.
 //! - The relay with the lowest rank gets the outbox (see `load`).
+//!
+//! A new relay counts from its first renewal after a third of a lease, and until half a lease has passed without one.
+//! Before that, it takes buckets only if no relay counts, so a crash-looping relay cannot starve healthy ones. Brief
+//! disagreement is harmless, because only free buckets are taken.
 
 use std::collections::HashMap;
 

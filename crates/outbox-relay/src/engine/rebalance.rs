@@ -10,6 +10,24 @@
 //! An acquisition that fails may have committed nevertheless. The store then lists this relay as the owner of *unknown*
 //! buckets, which no other relay can take. It counts them as free for this relay, which learns of them by acquiring
 //! whenever any bucket is free.
+//!
+//! The relay gives away the same share of its busy buckets as of its idle ones. It avoids those with an event that was
+//! already in flight at the previous renewal, because that publish may be hanging. A release carries fencing tokens, so
+//! a delayed one cannot free a reacquired bucket.
+//!
+//! # Correctness
+//!
+//! After an acquisition, the relay's single reader restarts at ID zero, and skips the events that are in memory.
+//!
+//! - Memory holds nothing from an acquired bucket, so reading from zero returns its events in order.
+//! - The low watermark is independent of buckets and remains valid.
+//! - Acknowledged events are deleted before release, so the next owner cannot read them.
+//! - Rows from a read that began under an older token are discarded.
+//! - Restarting at zero clears all records of spilled events. Otherwise a reload spanning a release and reacquisition
+//!   could admit its second page before its first.
+//!
+//! After a database restart, relays release their buckets and rejoin, because a failover may have lost ownership
+//! changes.
 
 use std::cmp::Reverse;
 use std::sync::Arc;

@@ -1,4 +1,9 @@
 //! Decides when a relay renews its lease on a route, and until when it may rely on that lease.
+//!
+//! A renewal runs every 5 s for a single relay, every `max(1, n / 4)` seconds for `n` relays, and at least three times
+//! per lease.
+//!
+//! A relay starts no new publishes once 90% of the lease has elapsed since it sent its last renewal.
 
 use std::time::Duration;
 

@@ -8,7 +8,19 @@
 //! 4. If another relay has a marker but its lock stays missing for a grace period, the checking relay *evicts* it: it
 //!    deletes that relay's lease.
 //!
-//! `docs/adr/0013-crash-detection.md` gives the safety argument.
+//! # Correctness
+//!
+//! - If only the lock's connection is lost, the relay has 1.5 s to lock again or to renew.
+//! - After a database restart or failover, the markers name an earlier run of the server, and are ignored.
+//! - An outage can disconnect all relays. A relay therefore evicts others only while it holds its own lock, and not
+//!   within 15 s of reconnecting.
+//! - Behind a transaction pooler there is no marker, and a frozen process keeps its lock. The lease then applies.
+//!
+//! A live relay that cannot reconnect in time is evicted, and may publish alongside its successor. Order does not
+//! depend on exclusive ownership. A false eviction counts as a crash, so two in a row start crash isolation.
+//!
+//! A takeover needs the grace period plus up to two renewal intervals. After a host failure or silent partition, the
+//! lease or the 25 s TCP keepalive limit applies, whichever is shorter.
 
 mod census;
 mod lock;
