@@ -1,4 +1,5 @@
-# Alerts for outbox-relay. docs/reference/metrics.md describes the metrics, and docs/operations has a runbook per alert.
+# Alerts for outbox-relay. docs/reference/metrics.md describes the metrics, and each alert links to its section of the
+# runbook.
 # Every relay reports the same outbox-wide gauges (route="*"), so they are aggregated with max.
 #
 # One cause pages once: a rule with `unless ... ALERTS` stays silent while the alert for its cause is active. Causes
@@ -42,7 +43,7 @@ groups:
         for: 1m
         labels: { severity: critical }
         annotations:
-          runbook: docs/operations/OutboxDatabaseError.md
+          runbook: docs/operations/runbook.md#database-errors
           summary: >-
             {{ with $labels.outbox }}{{ . }}: {{ end }}The relay cannot use its database
             {{- range $i, $relay := printf `max by (instance, pod) (outbox_problems{job=%q,outbox=~%q,code="database_error"}) > 0` $labels.job (or $labels.outbox ".*") | query | sortByLabel "instance" }}
@@ -67,7 +68,7 @@ groups:
         for: 90s
         labels: { severity: critical }
         annotations:
-          runbook: docs/operations/OutboxNoRelay.md
+          runbook: docs/operations/runbook.md#no-relay-is-running
           summary: "{{ with $labels.outbox }}{{ . }}: {{ end }}No relay is running, or none serves a route"
           description: Events wait in the outbox. Check that the relays are running and scraped, then run `outbox-relay status{{ with $labels.outbox }} --outbox {{ . }}{{ end }}`.
 
@@ -81,7 +82,7 @@ groups:
         for: 2m
         labels: { severity: critical }
         annotations:
-          runbook: docs/operations/OutboxNoOwner.md
+          runbook: docs/operations/runbook.md#no-relay-is-running
           summary: "{{ with $labels.outbox }}{{ . }}: {{ end }}Route {{ $labels.route }}: only {{ $value }} of 64 buckets have an owner"
           description: Events in unowned buckets are waiting. Check that every relay is running, scraped and not on standby (outbox_config_standby).
 
@@ -90,7 +91,7 @@ groups:
         for: 1m
         labels: { severity: critical }
         annotations:
-          runbook: docs/operations/OutboxBreakerOpen.md
+          runbook: docs/operations/runbook.md#the-destination-is-down
           summary: >-
             {{ with $labels.outbox }}{{ . }}: {{ end }}Route {{ $labels.route }}: destination unavailable
             {{- range $i, $relay := printf `max by (instance, pod) (outbox_breaker_state{job=%q,outbox=%q,route=%q}) > 0` $labels.job $labels.outbox $labels.route | query | sortByLabel "instance" }}
@@ -108,7 +109,7 @@ groups:
         for: 1m
         labels: { severity: critical }
         annotations:
-          runbook: docs/operations/OutboxTopicsPaused.md
+          runbook: docs/operations/runbook.md#a-topic-is-paused
           summary: "{{ with $labels.outbox }}{{ . }}: {{ end }}Route {{ $labels.route }}: some deliveries are paused"
           description: >-
             A topic, endpoint or handler refuses events or does not respond. /readyz names it. Delivery resumes automatically once it is fixed.
@@ -122,7 +123,7 @@ groups:
         for: 1m
         labels: { severity: critical }
         annotations:
-          runbook: docs/operations/OutboxStalled.md
+          runbook: docs/operations/runbook.md#an-event-is-stuck
           summary: "{{ with $labels.outbox }}{{ . }}: {{ end }}Delivery has stalled (outboxes: {{ $value }})"
           description: Events wait without a known cause. `outbox-relay status{{ with $labels.outbox }} --outbox {{ . }}{{ end }}` names the route.
 
@@ -132,7 +133,7 @@ groups:
         for: 1m
         labels: { severity: critical }
         annotations:
-          runbook: docs/operations/OutboxBlocked.md
+          runbook: docs/operations/runbook.md#an-event-is-blocked
           summary: "{{ with $labels.outbox }}{{ . }}: {{ end }}Failed events hold up their aggregates (outboxes: {{ $value }})"
           description: Run `outbox-relay blocked list{{ with $labels.outbox }} --outbox {{ . }}{{ end }}` and fix the cause. The events are retried automatically, unless they crash the relay.
 
@@ -142,7 +143,7 @@ groups:
         for: 1m
         labels: { severity: critical }
         annotations:
-          runbook: docs/operations/OutboxScheduledRefused.md
+          runbook: docs/operations/runbook.md#scheduled-events-are-late
           summary: "{{ with $labels.outbox }}{{ . }}: {{ end }}The database refuses a scheduled event (outboxes: {{ $value }})"
           description: Its aggregate's later scheduled events wait. `outbox-relay status{{ with $labels.outbox }} --outbox {{ . }}{{ end }}` names the event and the constraint.
 
@@ -153,7 +154,7 @@ groups:
         for: 90s
         labels: { severity: critical }
         annotations:
-          runbook: docs/operations/OutboxNotDiscovered.md
+          runbook: docs/operations/runbook.md#one-of-many-outboxes-fails
           summary: Some outboxes are not being served
           description: A source of outboxes fails or lists an invalid one. See /readyz for the error.
 
@@ -164,7 +165,7 @@ groups:
         for: 2m
         labels: { severity: critical }
         annotations:
-          runbook: docs/operations/OutboxFailing.md
+          runbook: docs/operations/runbook.md#one-of-many-outboxes-fails
           summary: "Outbox {{ $labels.outbox }} is failing"
           description: The outbox cannot be read, or some of its events cannot be delivered. Run `outbox-relay check --connect{{ with $labels.outbox }} --outbox {{ . }}{{ end }}`.
 
@@ -175,7 +176,7 @@ groups:
         for: 1m
         labels: { severity: critical }
         annotations:
-          runbook: docs/operations/OutboxCaptureHalted.md
+          runbook: docs/operations/runbook.md#capture-has-halted
           summary: "{{ with $labels.outbox }}{{ . }}: {{ end }}Change data capture is halted"
           description: Capture cannot run, or events may be missing. /readyz and `outbox-relay wal status` give the reason.
 
@@ -187,7 +188,7 @@ groups:
         for: 4m
         labels: { severity: critical }
         annotations:
-          runbook: docs/operations/OutboxCaptureStopped.md
+          runbook: docs/operations/runbook.md#capture-retains-wal
           summary: "{{ with $labels.outbox }}{{ . }}: {{ end }}No relay is reading the capture slot"
           description: Events are waiting and WAL is accumulating. Run `outbox-relay check --connect`.
 
@@ -202,7 +203,7 @@ groups:
         for: 2m
         labels: { severity: critical }
         annotations:
-          runbook: docs/operations/OutboxNotReceiving.md
+          runbook: docs/operations/runbook.md#a-consumer-is-not-receiving
           summary: >-
             {{ with $labels.outbox }}{{ . }}: {{ end }}A consumer is not receiving events
             {{- range $i, $relay := printf `min by (instance, pod) (outbox_consumer_receiving{job=%q,outbox=%q}) == 0` $labels.job $labels.outbox | query | sortByLabel "instance" }}
@@ -215,7 +216,7 @@ groups:
         for: 2m
         labels: { severity: critical }
         annotations:
-          runbook: docs/operations/OutboxUndecodable.md
+          runbook: docs/operations/runbook.md#a-consumer-is-not-receiving
           summary: "{{ with $labels.outbox }}{{ . }}: {{ end }}A consumer cannot decode its messages"
           description: They become dead letters. `outbox-relay status{{ with $labels.outbox }} --outbox {{ . }}{{ end }}` names the setting to change.
 
@@ -225,7 +226,7 @@ groups:
           max by (job, outbox) (max_over_time(outbox_problems{code="messages_lost"}[5m])) > 0
         labels: { severity: critical }
         annotations:
-          runbook: docs/operations/OutboxMessagesLost.md
+          runbook: docs/operations/runbook.md#a-consumer-has-missed-messages
           summary: "{{ with $labels.outbox }}{{ . }}: {{ end }}The broker deleted messages before a consumer received them"
           description: Receiving continues. `outbox-relay gaps list{{ with $labels.outbox }} --outbox {{ . }}{{ end }}` gives the range. Once any missing events have been sent again, `outbox-relay gaps acknowledge{{ with $labels.outbox }} --outbox {{ . }}{{ end }}` ends the alert.
 
@@ -235,7 +236,7 @@ groups:
           max by (job) (max_over_time(outbox_problems{code="unsafe_database"}[2m])) > 0
         labels: { severity: critical }
         annotations:
-          runbook: docs/operations/OutboxUnsafeDatabase.md
+          runbook: docs/operations/runbook.md#the-database-is-unsafe
           summary: The database can lose or reorder events
           description: Delivery continues. `outbox-relay status` gives the cause. On Citus, run `outbox-relay migrate up`.
 
@@ -244,7 +245,7 @@ groups:
           max by (job, outbox) (max_over_time(outbox_problems{code="possible_gap"}[5m])) > 0
         labels: { severity: warning }
         annotations:
-          runbook: docs/operations/OutboxPossibleGap.md
+          runbook: docs/operations/runbook.md#a-consumer-has-missed-messages
           summary: "{{ with $labels.outbox }}{{ . }}: {{ end }}A consumer may have missed messages"
           description: Receiving continues. `outbox-relay gaps list{{ with $labels.outbox }} --outbox {{ . }}{{ end }}` gives the range. Once any missing events have been sent again, `outbox-relay gaps acknowledge{{ with $labels.outbox }} --outbox {{ . }}{{ end }}` ends the alert.
 
@@ -253,7 +254,7 @@ groups:
         for: 5m
         labels: { severity: warning }
         annotations:
-          runbook: docs/operations/OutboxUnsafeDestination.md
+          runbook: docs/operations/runbook.md#the-destination-is-unsafe-or-nearly-full
           summary: "{{ with $labels.outbox }}{{ . }}: {{ end }}A destination can lose or reorder events"
           description: Delivery continues. `outbox-relay status` names the broker's setting.
 
@@ -262,7 +263,7 @@ groups:
         for: 5m
         labels: { severity: warning }
         annotations:
-          runbook: docs/operations/OutboxNearlyFull.md
+          runbook: docs/operations/runbook.md#the-destination-is-unsafe-or-nearly-full
           summary: "{{ with $labels.outbox }}{{ . }}: {{ end }}A destination is nearly full"
           description: Publishing stops when it is full. Raise `max_bytes`, and run `outbox-relay provision --grow`.
 
@@ -272,7 +273,7 @@ groups:
         for: 15m
         labels: { severity: warning }
         annotations:
-          runbook: docs/operations/OutboxPositionsUntracked.md
+          runbook: docs/operations/runbook.md#a-consumer-is-not-receiving
           summary: "{{ with $labels.outbox }}{{ . }}: {{ end }}A consumer cannot track its position at the broker"
           description: Lost events can go unnoticed. `outbox-relay status{{ with $labels.outbox }} --outbox {{ . }}{{ end }}` names the missing table or permission.
 
@@ -283,7 +284,7 @@ groups:
         for: 2m
         labels: { severity: critical }
         annotations:
-          runbook: docs/operations/OutboxQueueStuck.md
+          runbook: docs/operations/runbook.md#a-former-queue-has-events
           summary: "{{ with $labels.outbox }}{{ . }}: {{ end }}A former queue cannot be delivered"
           description: Its events wait. `outbox-relay status` gives the cause.
 
@@ -299,7 +300,7 @@ groups:
         for: 1m
         labels: { severity: critical }
         annotations:
-          runbook: docs/operations/OutboxRejecting.md
+          runbook: docs/operations/runbook.md#dead-letters
           summary: "{{ with $labels.outbox }}{{ . }}: {{ end }}Route {{ $labels.route }}: many events are becoming dead letters"
           description: Run `outbox-relay dead-letters reasons{{ with $labels.outbox }} --outbox {{ . }}{{ end }}`. Pause the route to keep further events in order.
 
@@ -312,7 +313,7 @@ groups:
         for: 2m
         labels: { severity: critical }
         annotations:
-          runbook: docs/operations/OutboxOldestPendingOld.md
+          runbook: docs/operations/runbook.md#an-event-is-stuck
           summary: "{{ with $labels.outbox }}{{ . }}: {{ end }}The oldest pending event is {{ $value | humanizeDuration }} old"
           description: Delivery has stopped or an aggregate is stuck. Run `outbox-relay status{{ with $labels.outbox }} --outbox {{ . }}{{ end }}` and `outbox-relay retries list{{ with $labels.outbox }} --outbox {{ . }}{{ end }}`.
 
@@ -323,7 +324,7 @@ groups:
         for: 2m
         labels: { severity: warning }
         annotations:
-          runbook: docs/operations/OutboxRelayYielded.md
+          runbook: docs/operations/runbook.md#the-destination-is-down
           summary: >-
             {{ with $labels.outbox }}{{ . }}: {{ end }}Delivery fails
             {{- range $i, $relay := printf `min by (instance, pod) (outbox_buckets_owned{job=%q,outbox=%q}) == 0` $labels.job $labels.outbox | query | sortByLabel "instance" }}
@@ -344,7 +345,7 @@ groups:
         for: 2m
         labels: { severity: warning }
         annotations:
-          runbook: docs/operations/OutboxPendingHigh.md
+          runbook: docs/operations/runbook.md#an-event-is-stuck
           summary: "{{ with $labels.outbox }}{{ . }}: {{ end }}{{ $value }} events are pending"
           description: The backlog has exceeded 1,000 events for two minutes. Check `outbox-relay status{{ with $labels.outbox }} --outbox {{ . }}{{ end }}` and broker throughput.
 
@@ -356,7 +357,7 @@ groups:
         for: 10m
         labels: { severity: warning }
         annotations:
-          runbook: docs/operations/OutboxPendingGrowing.md
+          runbook: docs/operations/runbook.md#an-event-is-stuck
           summary: "{{ with $labels.outbox }}{{ . }}: {{ end }}The outbox backlog is growing"
           description: The backlog has grown for ten minutes. Check outbox_publish_duration_seconds and the broker. Add relays only if they are the bottleneck.
 
@@ -364,7 +365,7 @@ groups:
         expr: max by (job, outbox) (outbox_dead_letters) > 0
         labels: { severity: warning }
         annotations:
-          runbook: docs/operations/OutboxDeadLetters.md
+          runbook: docs/operations/runbook.md#dead-letters
           summary: "{{ with $labels.outbox }}{{ . }}: {{ end }}{{ $value }} dead letters"
           description: Failed events are no longer retried. Run `outbox-relay dead-letters reasons{{ with $labels.outbox }} --outbox {{ . }}{{ end }}`, fix the cause, then redrive them.
 
@@ -373,7 +374,7 @@ groups:
         for: 5m
         labels: { severity: warning }
         annotations:
-          runbook: docs/operations/OutboxBatchSlow.md
+          runbook: docs/operations/runbook.md#an-event-is-stuck
           summary: "{{ with $labels.outbox }}{{ . }}: {{ end }}Route {{ $labels.route }}: p95 batch duration is {{ $value | humanizeDuration }}"
           description: Compare outbox_publish_duration_seconds (broker) with outbox_read_duration_seconds (database).
 
@@ -382,7 +383,7 @@ groups:
         expr: sum by (job, outbox, route) (outbox_late_events_total{found_by="full_sweep"}) > 0
         labels: { severity: critical }
         annotations:
-          runbook: docs/operations/OutboxLookBackMissed.md
+          runbook: docs/operations/runbook.md#duplicates-or-reordering
           summary: "{{ with $labels.outbox }}{{ . }}: {{ end }}Route {{ $labels.route }}: normal reads missed {{ $value }} events"
           description: The full sweep delivered them, possibly out of order. Report a bug unless the table or sequence was changed manually.
 
@@ -391,7 +392,7 @@ groups:
         for: 1m
         labels: { severity: warning }
         annotations:
-          runbook: docs/operations/OutboxUnrouted.md
+          runbook: docs/operations/runbook.md#events-match-no-route
           summary: "{{ with $labels.outbox }}{{ . }}: {{ end }}An event has matched no route for {{ $value | humanizeDuration }}"
           description: The event remains in the outbox. `outbox-relay routes list{{ with $labels.outbox }} --outbox {{ . }}{{ end }}` shows its type. Add a route, or discard the event if it is not needed.
 
@@ -402,7 +403,7 @@ groups:
         for: 2m
         labels: { severity: warning }
         annotations:
-          runbook: docs/operations/OutboxListenerDown.md
+          runbook: docs/operations/runbook.md#database-errors
           summary: "{{ $labels.instance }} is not receiving commit notifications"
           description: Delivery continues by polling every 50 ms. Behind a pooler, set database.listen_url to a direct connection.
 
@@ -410,7 +411,7 @@ groups:
         expr: max by (job, outbox) (outbox_oldest_writer_age_seconds) > 600
         labels: { severity: warning }
         annotations:
-          runbook: docs/operations/OutboxOldWriter.md
+          runbook: docs/operations/runbook.md#long-transactions
           summary: "{{ with $labels.outbox }}{{ . }}: {{ end }}A producer transaction has been open for {{ $value | humanizeDuration }}"
           description: The transaction delays its events and blocks vacuum. Find it in pg_stat_activity or pg_prepared_xacts.
 
@@ -419,7 +420,7 @@ groups:
         for: 5m
         labels: { severity: warning }
         annotations:
-          runbook: docs/operations/OutboxGaugesMissing.md
+          runbook: docs/operations/runbook.md#database-errors
           summary: "{{ with $labels.outbox }}{{ . }}: {{ end }}Outbox database gauges are missing"
           description: Backlog alerts cannot fire. Check the relay log and /readyz for database errors.
 
@@ -430,7 +431,7 @@ groups:
         for: 5m
         labels: { severity: warning }
         annotations:
-          runbook: docs/operations/OutboxCaptureLagging.md
+          runbook: docs/operations/runbook.md#capture-retains-wal
           summary: "{{ with $labels.outbox }}{{ . }}: {{ end }}Capture lag is growing"
           description: Capture is connected but stalled or too slow. Run `outbox-relay wal status`.
 
@@ -439,7 +440,7 @@ groups:
         for: 1m
         labels: { severity: critical }
         annotations:
-          runbook: docs/operations/OutboxSlotAtRisk.md
+          runbook: docs/operations/runbook.md#capture-retains-wal
           summary: "{{ with $labels.outbox }}{{ . }}: {{ end }}The capture slot is close to max_slot_wal_keep_size"
           description: Events can be lost if the slot is invalidated. Raise the limit.
 
@@ -448,7 +449,7 @@ groups:
         for: 15m
         labels: { severity: warning }
         annotations:
-          runbook: docs/operations/OutboxWalRetained.md
+          runbook: docs/operations/runbook.md#capture-retains-wal
           summary: "{{ with $labels.outbox }}{{ . }}: {{ end }}The capture slot retains {{ $value | humanize1024 }}B of WAL"
           description: The database disk can fill up. Run `outbox-relay wal status`.
 
@@ -457,7 +458,7 @@ groups:
         for: 5m
         labels: { severity: warning }
         annotations:
-          runbook: docs/operations/OutboxReplicationAtRisk.md
+          runbook: docs/operations/runbook.md#logical-replication-is-at-risk
           summary: "{{ with $labels.outbox }}{{ . }}: {{ end }}A new history partition would stop logical replication"
           description: Run `outbox-relay status`, which names the publication and the steps.
 
@@ -466,6 +467,6 @@ groups:
         for: 5m
         labels: { severity: warning }
         annotations:
-          runbook: docs/operations/OutboxQueueStranded.md
+          runbook: docs/operations/runbook.md#a-former-queue-has-events
           summary: "{{ with $labels.outbox }}{{ . }}: {{ end }}A removed outbox or destination still has events"
           description: Nothing delivers or expires them. `outbox-relay status` names a destination's queue, and the console an outbox.

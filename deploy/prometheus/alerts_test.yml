@@ -51,7 +51,7 @@ tests:
         exp_alerts:
           - exp_labels: { job: relay, severity: warning }
             exp_annotations:
-              runbook: docs/operations/OutboxPendingHigh.md
+              runbook: docs/operations/runbook.md#an-event-is-stuck
               summary: 1001 events are pending
               description: The backlog has exceeded 1,000 events for two minutes. Check `outbox-relay status` and broker throughput.
       - { eval_time: 20m, alertname: OutboxPendingGrowing }
@@ -277,7 +277,7 @@ tests:
         exp_alerts:
           - exp_labels: { job: broker, route: orders, severity: critical }
             exp_annotations:
-              runbook: docs/operations/OutboxBreakerOpen.md
+              runbook: docs/operations/runbook.md#the-destination-is-down
               summary: "Route orders: destination unavailable on a"
               description: "Events remain in the outbox without consuming attempts. `outbox-relay status` gives the error. Outboxes affected: 30."
 
@@ -410,7 +410,7 @@ tests:
         exp_alerts:
           - exp_labels: { job: relay, outbox: consumer_billing, route: default, severity: critical }
             exp_annotations:
-              runbook: docs/operations/OutboxTopicsPaused.md
+              runbook: docs/operations/runbook.md#a-topic-is-paused
               summary: "consumer_billing: Route default: some deliveries are paused"
               description: >-
                 A topic, endpoint or handler refuses events or does not respond. /readyz names it.
@@ -428,12 +428,12 @@ tests:
         exp_alerts:
           - exp_labels: { job: service, outbox: consumer_billing, severity: warning }
             exp_annotations:
-              runbook: docs/operations/OutboxDeadLetters.md
+              runbook: docs/operations/runbook.md#dead-letters
               summary: "consumer_billing: 60 dead letters"
               description: Failed events are no longer retried. Run `outbox-relay dead-letters reasons --outbox consumer_billing`, fix the cause, then redrive them.
           - exp_labels: { job: single, severity: warning }
             exp_annotations:
-              runbook: docs/operations/OutboxDeadLetters.md
+              runbook: docs/operations/runbook.md#dead-letters
               summary: 2 dead letters
               description: Failed events are no longer retried. Run `outbox-relay dead-letters reasons`, fix the cause, then redrive them.
       - eval_time: 3m
@@ -441,7 +441,7 @@ tests:
         exp_alerts:
           - exp_labels: { job: service, outbox: consumer_mail, severity: critical }
             exp_annotations:
-              runbook: docs/operations/OutboxUndecodable.md
+              runbook: docs/operations/runbook.md#a-consumer-is-not-receiving
               summary: "consumer_mail: A consumer cannot decode its messages"
               description: They become dead letters. `outbox-relay status --outbox consumer_mail` names the setting to change.
 
@@ -485,12 +485,12 @@ tests:
         exp_alerts:
           - exp_labels: { job: database, outbox: outbox, severity: critical }
             exp_annotations:
-              runbook: docs/operations/OutboxDatabaseError.md
+              runbook: docs/operations/runbook.md#database-errors
               summary: "outbox: The relay cannot use its database on b (outboxes: 1)"
               description: Events wait unless another relay works. On the named relay, see /readyz for the error, and run `outbox-relay check --connect`.
           - exp_labels: { job: all, severity: critical }
             exp_annotations:
-              runbook: docs/operations/OutboxDatabaseError.md
+              runbook: docs/operations/runbook.md#database-errors
               summary: "The relay cannot use its database on c, d (outboxes: 2)"
               description: Events wait unless another relay works. On the named relay, see /readyz for the error, and run `outbox-relay check --connect`.
       - eval_time: 4m
@@ -498,12 +498,12 @@ tests:
         exp_alerts:
           - exp_labels: { job: database, outbox: consumer_mail, severity: critical }
             exp_annotations:
-              runbook: docs/operations/OutboxNotReceiving.md
+              runbook: docs/operations/runbook.md#a-consumer-is-not-receiving
               summary: "consumer_mail: A consumer is not receiving events on b"
               description: Messages wait at the broker unless another relay receives them. On the named relay, see /readyz for the error, or run `outbox-relay status --outbox consumer_mail`.
           - exp_labels: { job: broker, severity: critical }
             exp_annotations:
-              runbook: docs/operations/OutboxNotReceiving.md
+              runbook: docs/operations/runbook.md#a-consumer-is-not-receiving
               summary: A consumer is not receiving events on f
               description: Messages wait at the broker unless another relay receives them. On the named relay, see /readyz for the error, or run `outbox-relay status`.
       - eval_time: 4m
@@ -511,6 +511,6 @@ tests:
         exp_alerts:
           - exp_labels: { job: broker, severity: warning }
             exp_annotations:
-              runbook: docs/operations/OutboxRelayYielded.md
+              runbook: docs/operations/runbook.md#the-destination-is-down
               summary: Delivery fails on f, and the other relays have taken over
               description: Events still flow. `outbox-relay status` names the relay and the cause.

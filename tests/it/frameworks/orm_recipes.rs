@@ -21,7 +21,7 @@ use crate::fixtures::pages::{below, page};
 use crate::fixtures::relay::RelayConfig;
 
 const GUIDE: &str = "guides/producers.md";
-const TOOLS: &str = "operations/migration-tools.md";
+const TOOLS: &str = "operations/database.md";
 
 /// The result changes if the schema, or one of its relations or columns, is created, altered or dropped.
 const CATALOG: &str = "
@@ -78,7 +78,7 @@ impl Project {
         let tools = page(TOOLS);
         let testing = page("guides/testing-any-language.md");
         let [model, transaction] = below(&guide, "### Django", "python");
-        let [migration] = below(&tools, "## Django", "python");
+        let [migration] = below(&tools, "### Django", "python");
         let [test] = below(&testing, "## Django", "python");
 
         let python = require("django", block_in_place(|| orms::django(&|_| {})));
@@ -178,7 +178,7 @@ async fn sqlc_recipe_compiles_writes_and_reads() {
     let db = Database::own().await;
     db.psql("CREATE TABLE shop_order ()");
     let tools = page(TOOLS);
-    let blocks: [&str; 1] = below(&tools, "## sqlc", "sql");
+    let blocks: [&str; 1] = below(&tools, "### sqlc", "sql");
 
     let project = Project::new("sqlc", &blocks, |directory| {
         fs::write(directory.join("outbox.sql"), script(&db, &["sql"])).unwrap();

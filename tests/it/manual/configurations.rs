@@ -21,7 +21,7 @@ const PAGES: [&str; 14] = [
     "guides/capture.md",
     "guides/other-producers.md",
     "guides/outboxes.md",
-    "operations/tuning.md",
+    "operations/monitoring.md",
 ];
 
 /// Is valid as a password and as a webhook's signing secret.

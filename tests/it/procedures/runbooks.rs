@@ -1,20 +1,11 @@
-//! Runs every command of the runbooks and procedures.
+//! Runs every command of the runbook and procedures.
 
 use std::collections::BTreeSet;
 
 use super::service::{Service, login, place, run};
 use crate::fixtures::pages::page;
 
-const PROCEDURES: [&str; 8] = [
-    "README.md",
-    "backup.md",
-    "checklist.md",
-    "consumers.md",
-    "personal-data.md",
-    "redrive.md",
-    "roles.md",
-    "troubleshooting.md",
-];
+const PAGES: [&str; 4] = ["backup.md", "database.md", "redrive.md", "runbook.md"];
 
 /// The service has no capture, so these get no further than saying so.
 const NEED_CAPTURE: [&str; 4] = [" wal accept", " wal init", " wal skip", " wal wait"];
@@ -60,16 +51,13 @@ fn event_for(service: &Service, command: &str) -> Option<String> {
 /// Returns the commands in code blocks and within sentences.
 fn commands() -> BTreeSet<String> {
     let mut commands = BTreeSet::new();
-    for file in std::fs::read_dir(concat!(env!("CARGO_MANIFEST_DIR"), "/../docs/operations")).unwrap() {
-        let name = file.unwrap().file_name().into_string().unwrap();
-        if name.starts_with("Outbox") || PROCEDURES.contains(&&*name) {
-            let text = page(&format!("operations/{name}"));
-            let parts = text
-                .split("```")
-                .filter(|block| !block.starts_with("text\n"))
-                .flat_map(|text| text.split(['`', '\n', '|']));
-            commands.extend(parts.map(str::trim).filter(|part| part.starts_with("outbox-relay ")).map(str::to_owned));
-        }
+    for name in PAGES {
+        let text = page(&format!("operations/{name}"));
+        let parts = text
+            .split("```")
+            .filter(|block| !block.starts_with("text\n"))
+            .flat_map(|text| text.split(['`', '\n', '|']));
+        commands.extend(parts.map(str::trim).filter(|part| part.starts_with("outbox-relay ")).map(str::to_owned));
     }
     commands
 }

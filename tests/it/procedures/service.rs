@@ -93,7 +93,7 @@ pub(super) async fn until_history(db: &Database, schema: &str, events: usize) {
 
 /// Returns the block of a procedure.
 pub(super) fn recipe(heading: &str, language: &str) -> String {
-    let pages = [page("operations/consumers.md"), page("operations/personal-data.md")].join("\n");
+    let pages = [page("operations/redrive.md"), page("operations/backup.md")].join("\n");
     below::<1>(&pages, heading, language)[0].to_owned()
 }
 

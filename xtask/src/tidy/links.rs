@@ -102,8 +102,7 @@ fn resolve(page: &str, target: &str) -> Option<String> {
 fn anchors(page: &str) -> BTreeSet<String> {
     let mut found = BTreeSet::new();
     for heading in page.lines().filter_map(|line| line.strip_prefix('#')?.trim_start_matches('#').strip_prefix(' ')) {
-        let mut slug = heading.trim().to_lowercase().replace(' ', "-");
-        slug.retain(|c| c.is_alphanumeric() || matches!(c, '-' | '_'));
+        let slug = slug(heading);
         let (mut anchor, mut repeats) = (slug.clone(), 0);
         while !found.insert(anchor) {
             repeats += 1;
@@ -111,6 +110,13 @@ fn anchors(page: &str) -> BTreeSet<String> {
         }
     }
     found
+}
+
+/// Returns the anchor of the first heading with this text.
+pub(super) fn slug(heading: &str) -> String {
+    let mut slug = heading.trim().to_lowercase().replace(' ', "-");
+    slug.retain(|c| c.is_alphanumeric() || matches!(c, '-' | '_'));
+    slug
 }
 
 #[cfg(test)]

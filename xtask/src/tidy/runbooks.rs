@@ -1,41 +1,46 @@
-//! Checks that every alert has a runbook and every runbook has an alert.
-
-use std::collections::BTreeSet;
+//! Checks that every alert links to the runbook's section about it, and that the runbook names no other alerts.
 
 use super::Finding;
 
 const ALERTS: &str = "deploy/prometheus/alerts.yml";
-
-/// The directory of the runbooks. Only pages whose names start with `Outbox` are runbooks.
-const PAGES: &str = "docs/operations/";
-
-/// The index page, which must link to every runbook.
-const INDEX: &str = "docs/operations/README.md";
+const RUNBOOK: &str = "docs/operations/runbook.md";
 
 pub(super) fn check(files: &[(&str, String)], findings: &mut Vec<Finding>) {
     let text = |wanted: &str| files.iter().find(|(path, _)| *path == wanted).map_or("", |(_, text)| text);
     let rules = text(ALERTS).split("- alert: ").skip(1);
     let rules: Vec<(&str, &str)> = rules.filter_map(|rule| rule.split_once('\n')).collect();
-    let pages = files.iter().filter_map(|(path, _)| path.strip_prefix(PAGES)?.strip_suffix(".md"));
-    let pages: BTreeSet<&str> = pages.filter(|page| page.starts_with("Outbox")).collect();
+    let runbook = text(RUNBOOK);
+
     for (alert, rule) in &rules {
-        let page = format!("{PAGES}{alert}.md");
-        if !pages.contains(alert) {
-            let remedy = "describe the alert's meaning, diagnosis and fix, and how to confirm recovery";
-            findings.push(Finding::new(&page, "alert has no runbook", remedy));
-        }
-        if !rule.lines().any(|line| line.trim() == format!("runbook: {page}")) {
-            let problem = format!("{alert} does not link to {page}");
-            findings.push(Finding::new(ALERTS, problem, "set the `runbook` annotation to that page"));
-        }
-        if !text(INDEX).contains(&format!("({alert}.md)")) {
-            findings.push(Finding::new(INDEX, format!("no link to {alert}.md"), "add a line to the table"));
+        let Some(anchor) = anchor_of(alert, runbook) else {
+            let remedy = "name it in backticks in a section that gives its meaning and its fix";
+            findings.push(Finding::new(RUNBOOK, format!("no section describes {alert}"), remedy));
+            continue;
+        };
+        let link = format!("{RUNBOOK}#{anchor}");
+        if !rule.lines().any(|line| line.trim() == format!("runbook: {link}")) {
+            let problem = format!("{alert} does not link to {link}");
+            findings.push(Finding::new(ALERTS, problem, "set the `runbook` annotation to that section"));
         }
     }
-    for page in pages.into_iter().filter(|page| rules.iter().all(|(alert, _)| alert != page)) {
-        let remedy = "remove it, or name it after its alert";
-        findings.push(Finding::new(format!("{PAGES}{page}.md"), format!("{ALERTS} has no such alert"), remedy));
+
+    let words = runbook.split(|c: char| !c.is_alphanumeric());
+    for name in words.filter(|word| is_alert_name(word)) {
+        if rules.iter().all(|(alert, _)| *alert != name) {
+            findings.push(Finding::new(RUNBOOK, format!("{ALERTS} has no alert {name}"), "correct or remove the name"));
+        }
     }
+}
+
+/// Returns the anchor of the first section that names the alert in backticks.
+fn anchor_of(alert: &str, runbook: &str) -> Option<String> {
+    let name = format!("`{alert}`");
+    let section = runbook.split("\n## ").skip(1).find(|section| section.contains(&name))?;
+    section.lines().next().map(super::links::slug)
+}
+
+fn is_alert_name(word: &str) -> bool {
+    word.strip_prefix("Outbox").is_some_and(|rest| rest.starts_with(char::is_uppercase))
 }
 
 #[cfg(test)]
@@ -44,20 +49,20 @@ mod tests {
 
     #[test]
     fn reports_alerts_without_runbooks_and_runbooks_without_alerts() {
-        let found = |alerts: &str, pages: &[&str]| {
-            let mut files = vec![(ALERTS, alerts.to_owned()), (INDEX, "[A](OutboxA.md)".to_owned())];
-            files.extend(pages.iter().map(|page| (*page, String::new())));
+        let found = |alerts: &str, runbook: &str| {
+            let files = [(ALERTS, alerts.to_owned()), (RUNBOOK, runbook.to_owned())];
             let mut findings = Vec::new();
             check(&files, &mut findings);
             findings.into_iter().map(|finding| finding.place).collect::<Vec<_>>()
         };
-        let a = "groups:\n  - alert: OutboxA\n    annotations:\n      runbook: docs/operations/OutboxA.md\n";
-        let (page, other) = ("docs/operations/OutboxA.md", "docs/operations/walkthrough.md");
-        assert_eq!(found(a, &[page, other]), [""; 0]);
-        assert_eq!(found(a, &[other]), [page]);
-        assert_eq!(found(&a.replace("runbook", "summary"), &[page]), [ALERTS]);
-        assert_eq!(found("", &[page]), [page]);
-        let b = format!("{a}  - alert: OutboxB\n");
-        assert_eq!(found(&b, &[page]), ["docs/operations/OutboxB.md", ALERTS, INDEX]);
+        let a = format!("groups:\n  - alert: OutboxA\n    annotations:\n      runbook: {RUNBOOK}#a-relay-fails\n");
+        let runbook = "# Runbook\n\n## Outboxes\n\n## A relay fails\n\n`OutboxA`: start it.\n";
+
+        assert_eq!(found(&a, runbook), [""; 0]);
+        assert_eq!(found(&a, "# Runbook\n\n## A relay fails\n"), [RUNBOOK]);
+        assert_eq!(found(&a.replace("runbook:", "summary:"), runbook), [ALERTS]);
+        assert_eq!(found(&a.replace("#a-relay-fails", "#outboxes"), runbook), [ALERTS]);
+        assert_eq!(found("", runbook), [RUNBOOK]);
+        assert_eq!(found(&format!("{a}  - alert: OutboxB\n"), runbook), [RUNBOOK]);
     }
 }

@@ -7,6 +7,14 @@
 //! }
 //! # }
 //! ```
+//!
+//! A process shows its own problems at once, and other relays' as of their last lease renewal. The rest comes from the
+//! database, which `status`, the API and the console read on request, and the gauge and the library every 15 s.
+//!
+//! With many outboxes, the gauge and the list of outboxes read it every few seconds. They show pauses and other relays'
+//! reports only while an event has waited 2 s. A shared cause is shown once, except by the API and the library.
+//!
+//! Capture and consumers have 10 s to start before they report a problem, and a sleeping outbox has 10 s to wake.
 
 #[cfg(feature = "wal")]
 mod capture;

@@ -244,7 +244,7 @@ mod tests {
     fn codes_are_ordered_by_severity_and_documented() {
         assert!(Code::ALL.is_sorted_by_key(|code| std::cmp::Reverse(code.severity())));
         let page =
-            std::fs::read_to_string(concat!(env!("CARGO_MANIFEST_DIR"), "/../../docs/operations/README.md")).unwrap();
+            std::fs::read_to_string(concat!(env!("CARGO_MANIFEST_DIR"), "/../../docs/operations/runbook.md")).unwrap();
         for code in Code::ALL {
             let mut rows = page.lines().filter(|line| line.contains(&format!("| {} |", code.severity().as_str())));
             assert!(rows.any(|row| row.contains(&format!("`{}`", code.as_str()))), "{code:?}");

@@ -16,6 +16,20 @@
 //! # Ok(())
 //! # }
 //! ```
+//!
+//! The span lasts from the submission to the broker until the whole batch completes. `traceparent` is forwarded
+//! unchanged, so the consumers' spans are its siblings.
+//!
+//! | Attribute | Value |
+//! |---|---|
+//! | `messaging.system`, `messaging.operation.name`, `messaging.operation.type` | Broker and operation |
+//! | `messaging.destination.name` | Rendered routing key, subject, queue, topic or redacted URL |
+//! | `messaging.message.id` | Event ID |
+//! | `outbox.route`, `outbox.event_type` | Route and event type |
+//! | `error.type` | Error kind, on failed spans |
+//!
+//! The exporter buffers 8,192 spans, and logs how many it drops. It waits up to an hour for a collector's
+//! `Retry-After`, and flushes for up to 2 s at shutdown.
 
 mod collector;
 mod config;

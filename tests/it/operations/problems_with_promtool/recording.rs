@@ -18,9 +18,9 @@ const SCRAPE_INTERVAL: Duration = seconds(5);
 /// A failure must page within this time.
 const PAGE_WITHIN: Duration = seconds(300);
 
-/// Returns the critical alert that the runbooks' index gives for a code.
+/// Returns the critical alert that the runbook's table gives for a code.
 pub(super) fn alert_of(code: Code) -> Option<&'static str> {
-    static INDEX: LazyLock<String> = LazyLock::new(|| page("operations/README.md"));
+    static INDEX: LazyLock<String> = LazyLock::new(|| page("operations/runbook.md"));
     let row = INDEX.lines().find_map(|line| line.strip_prefix(&format!("| `{}` | error | [", code.as_str())))?;
     row.split(']').next()
 }

@@ -2,6 +2,10 @@
 //!
 //! A consumer records each gap together with its positions in the broker's log. It reports a gap as a problem until an
 //! operator acknowledges it.
+//!
+//! A gap is a range of Kafka offsets, NATS stream sequences or Redis entry IDs. A partition has one range, which grows
+//! until it is acknowledged; the audit log has each addition. On Kafka, a possible gap can start with messages that a
+//! replica had already fetched, and handled later.
 
 use clap::Subcommand;
 use outbox_core::rfc3339_micros;

@@ -1,4 +1,7 @@
 //! `retries list|now`.
+//!
+//! In SQL, setting `retries.next_attempt_at` to `now()` also ends a backoff, and deleting the row resets the attempts
+//! too. A relay finds such changes at 1,000 waiting events per second, and ignores time changes under 500 ms.
 
 use clap::Subcommand;
 

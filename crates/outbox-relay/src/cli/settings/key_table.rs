@@ -475,7 +475,7 @@ pub(crate) const KEYS: &[Key] = &[
         "warn_if_unsafe",
         Kind::Switch,
         KeyDefault::Described("true"),
-        "Whether `status` warns of a destination whose [settings can lose or reorder events](../operations/OutboxUnsafeDestination.md).",
+        "Whether `status` warns of a destination whose [settings can lose or reorder events](../operations/runbook.md#the-destination-is-unsafe-or-nearly-full).",
     ),
     key(
         MATCH,

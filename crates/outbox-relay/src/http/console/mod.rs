@@ -7,6 +7,9 @@
 //!
 //! Templates escape every value, and nothing here calls `from_already_escaped`. The content security policy is a second
 //! defence.
+//!
+//! Rows are selected by event ID, so a selection includes any other event in that state with the same ID. A bulk change
+//! ignores events that fail after its preview. Pending events can be discarded only if they are unrouted.
 
 mod audit;
 mod change;

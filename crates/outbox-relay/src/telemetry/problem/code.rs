@@ -1,4 +1,4 @@
-//! The kinds of problem. Their names are a public contract, which `docs/operations/README.md` lists.
+//! The kinds of problem. Their names are a public contract, which `docs/operations/runbook.md` lists.
 
 /// Defines [`Code`] and its methods from one table, so that everything about a code stands in one place. Each entry is
 /// `Variant = "name", Severity, "summary", "remedy";`.
