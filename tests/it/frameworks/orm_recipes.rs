@@ -76,7 +76,7 @@ impl Project {
     fn django() -> Self {
         let guide = page(GUIDE);
         let tools = page(TOOLS);
-        let testing = page("guides/testing-any-language.md");
+        let testing = page("guides/testing.md");
         let [model, transaction] = below(&guide, "### Django", "python");
         let [migration] = below(&tools, "### Django", "python");
         let [test] = below(&testing, "## Django", "python");

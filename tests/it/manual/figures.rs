@@ -89,7 +89,7 @@ fn sizing_table_multiplies_the_published_cost_per_event() {
     let database = median("producers", "", "doorbell", "postgres_cpu_us_per_event");
     let wal = median("tenants", "", "one", "wal_bytes_per_event");
     let relay = median("kafka", "", "relay", "cpu_us_per_event");
-    let guide = page("guides/scaling-out.md");
+    let guide = page("guides/outboxes.md");
     for (label, millions) in [("1,000", 0.001), ("10,000", 0.01), ("100,000", 0.1), ("1,000,000", 1.0)] {
         let [database, wal, relay] = [database, wal, relay].map(|cost| cost * millions);
         let row = format!("| {label} | {database:.1} | {wal:.1} | {relay:.2} |");

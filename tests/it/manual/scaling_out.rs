@@ -1,4 +1,4 @@
-//! Moves and removes tenants with the commands in `docs/guides/scaling-out.md`, while a relay runs.
+//! Moves and removes tenants with the commands in `docs/guides/outboxes.md`, while a relay runs.
 
 use std::collections::HashSet;
 
@@ -41,7 +41,7 @@ async fn stranded(relay: &Relay) -> HashSet<String> {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn moved_tenant_keeps_its_events_and_former_places_are_reported() {
-    let page = page("guides/scaling-out.md");
+    let page = page("guides/outboxes.md");
     let [toml] = below(&page, "## An outbox per shard", "toml");
     let [tenants] = below(&page, "## An outbox per shard", "sql");
     let [pause, copy, switch, clean_up] = below(&page, "## Moving a tenant", "sh");

@@ -1,5 +1,5 @@
 // The application's TypeORM entities and data source.
-import { Column, DataSource, Entity, PrimaryColumn, PrimaryGeneratedColumn } from "typeorm";
+import { Column, DataSource, Entity, Not, PrimaryColumn, PrimaryGeneratedColumn } from "typeorm";
 
 @Entity("shop_order")
 class Order {
