@@ -1,4 +1,7 @@
 //! The span of a handler's call.
+//!
+//! A batch handler's slice with several traces starts a new trace that links to them. Events that the handler writes
+//! continue the new trace.
 
 use outbox_core::{Envelope, ErrorKind};
 use outbox_pg::unstable::EventTrace;

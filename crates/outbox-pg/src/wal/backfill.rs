@@ -3,6 +3,8 @@
 //! The rows are read on the replication connection, in the snapshot at which the new slot starts. Each row is therefore
 //! either backfilled or streamed later, but never both. All of them are inserted in the caller's one transaction on the
 //! ordinary connection.
+//!
+//! Rows with equal values in the ordering column are copied in physical order, which is usually insertion order.
 
 use std::sync::Arc;
 

@@ -8,6 +8,12 @@
 //! ```
 //!
 //! A source and its fallbacks form a *chain*, which is tried in order until one of them has a value.
+//!
+//! A missing JSON member is `NULL` for an optional field, and makes the row malformed for a required one. With a
+//! content type other than `application/json`, the payload is sent as bytes.
+//!
+//! As a name or a header, a `bytea` gives its UTF-8 text. It stays in hex format if it is empty, is not UTF-8, has an
+//! ASCII control character or starts with `\x`. A filter matches both forms.
 
 use std::fmt;
 

@@ -24,6 +24,24 @@
 //! # Ok(())
 //! # }
 //! ```
+//!
+//! # Sleep
+//! An outbox stays awake while an event is in flight or its database is unavailable. An unavailable destination or a
+//! paused topic also keeps it awake, unless an operator has paused that route. A sleeping outbox that still has pending
+//! events wakes after about a minute, or sooner if they change.
+//!
+//! # Latency
+//! The relay notices an event on commit if it listens to that database. Doorbell locks use at most a quarter of the
+//! server's lock table. Further outboxes are polled, as are the busiest ones above 250 commits a second:
+//!
+//! - An outbox that is awake is polled every 50 ms. With many, that grows to 10 ms per polled outbox that is awake, but
+//!   to no more than if it were asleep.
+//! - One that is asleep is polled every `poll_interval`, or every 2 ms per outbox in its database if that is longer.
+//! - A newly scheduled event can go unseen for twice `poll_interval`, or 10 ms per outbox if that is longer.
+//!
+//! # Shared limits
+//! Whatever its share of a route's limits, each outbox may have one request in flight, and 16 events or 64 KiB of each
+//! limit. An outbox that moves to another process pauses for about a second, without duplicates.
 
 mod awake;
 mod builder;

@@ -1,6 +1,9 @@
 //! Holds back receiving while the local queue is full.
 //!
 //! Counting the queue takes a query, so `Room` estimates its free places in between.
+//!
+//! The count reads only the newest `max_backlog` + 100,000 events, which bounds its cost. If most of those wait behind
+//! blocked events, the others can exceed the limit.
 
 use std::sync::atomic::Ordering::Relaxed;
 use std::time::Duration;

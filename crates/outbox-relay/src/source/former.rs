@@ -2,6 +2,9 @@
 //!
 //! Producers may still have published to it, and the consumer cannot reach it to find out. A subscription counts as
 //! left once no replica claims it, unless a new one [continues] it.
+//!
+//! RabbitMQ and SQS have no positions, so there a new address also counts as another subscription, unless RabbitMQ's
+//! old and new lists have a node in common.
 
 use outbox_core::StoreError;
 use outbox_pg::SchemaName;

@@ -3,6 +3,10 @@
 //! Order holds only within a route. An event that matches none must therefore be read by the route that delivers the
 //! other events of its aggregate. So the relay runs wider routes than the configured ones, and the `Interceptor` keeps
 //! the additional events from their publishers.
+//!
+//! A handler's route also reads the other event types of its aggregate types, unless a later route shares those. The
+//! last handler's route reads every event that remains. If a route has no `match`, none is widened, and a handler's
+//! route reads only the type `undecodable` in addition.
 
 use std::sync::Arc;
 

@@ -5,7 +5,11 @@
 //! the cut-over is rolled back, the rows that have not been delivered get the pending values again.
 //!
 //! A column counts as a marker only if it is in both lists with different values. In a date or time column, the value
-//! `now` stands for the current time.
+//! `now` stands for the start of the transaction. If a check constraint compares the column with another time, such as
+//! `created_at`, the value is the later of the two.
+//!
+//! The cut-over marks some rows as a test, and fails unless the table accepts the mark. On an empty table, it cannot
+//! run the table's triggers, and only inspects their code. A rollback leaves an event in the outbox if its row is gone.
 
 use serde_json::{Map, Value, json};
 

@@ -11,6 +11,9 @@
 //!
 //! The relay that holds the slot runs [`Cleanup`] between batches. Other relays and operator commands call
 //! [`find_problems`], which only reports. A failure of clean-up never stops capture.
+//!
+//! Clean-up deletes nothing during a gap. A missing privilege, row security or a foreign key can make a row
+//! undeletable, which holds back that table's clean-up.
 
 mod attempt;
 mod recorder;

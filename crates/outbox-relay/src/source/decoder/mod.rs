@@ -6,6 +6,18 @@
 //! An unpacked message is read with the subscription's *settings*, which are its format and its mapping. If they do not
 //! fit, it goes to the user's *fallback* function. If that fails too, the message is stored as it arrived, in a
 //! placeholder. A `Decoded` holds either result: the event, or the message with the reason that it has none.
+//!
+//! Some rules for foreign messages:
+//!
+//! - A placeholder keeps its event ID after the mapping is corrected. If the mapping found none, that ID comes from the
+//!   position, so a producer's retry is handled again.
+//! - On NATS and SQS, a mapping reads header values percent-decoded. With the format `plain`, the event keeps them as
+//!   they were sent, unless they came in an SNS envelope.
+//! - If several aggregate types have a CloudEvent's `type`, the attribute `aggregatetype` or a mapping must decide.
+//! - A CloudEvent without `data` fits a Rust type whose fields all have defaults.
+//! - A route with a CloudEvents format sends the attributes on unchanged, as strings. It adds a missing `partitionkey`
+//!   if the message key or a mapping chose the aggregate.
+//! - With `format=cloudevents`, any other message is mapped only if the mapping has an `event_type`.
 
 mod advice;
 mod aggregate_type;

@@ -8,6 +8,10 @@
 //!   subscriber could not see. They look alike, so the mark jumps to 130, and operators are told of a possible gap.
 //!
 //! The comparison is made after each survey, and for a batch that cannot be stored as it is.
+//!
+//! A NATS consumer with a filter cannot see the subjects of deleted messages. It can report a possible gap for those
+//! that were deleted while it was stopped or behind, within 20 s of their arrival, or by a purge up to 20 s before a
+//! takeover. On Redis, trimming is uncertain within a second of another replica's read.
 
 use outbox_core::{Cursor, Log, Position};
 use outbox_pg::unstable::{Mark, Marks, Revision};

@@ -3,6 +3,9 @@
 //! A *stall* means that messages have waited for [`STALL_TIMEOUT`], with no sign that any process receives them. There
 //! are three such signs: this process stores a batch, a stored position changes, or the broker's cursor of acknowledged
 //! messages moves in a partition.
+//!
+//! This does not notice a stalled SQS or RabbitMQ source beside a busy one, or messages that another RabbitMQ client
+//! has prefetched.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
