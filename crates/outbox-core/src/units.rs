@@ -6,7 +6,7 @@ use std::time::{Duration, SystemTime};
 
 use serde::de::{Deserializer, Error, SeqAccess, Unexpected, Visitor};
 
-use crate::timestamp::parse_rfc3339;
+use crate::events::timestamp::parse_rfc3339;
 
 // The lengths of the units of time, in milliseconds.
 const SECOND: u64 = 1000;

@@ -28,7 +28,7 @@ use bytes::Bytes;
 use serde::Deserialize;
 use thiserror::Error;
 
-use crate::headers::collect_headers;
+use crate::events::headers::collect_headers;
 use crate::{Envelope, rfc3339_micros};
 
 pub use cloudevents::{CloudEvents, CloudEventsMode, STRUCTURED_CONTENT_TYPE};

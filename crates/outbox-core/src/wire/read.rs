@@ -17,8 +17,8 @@ use super::{
     AGGREGATE_ID_HEADER, AGGREGATE_TYPE_HEADER, CREATED_AT_HEADER, EVENT_ID_HEADER, EVENT_TYPE_HEADER, Format,
     Received, Unreadable, restore_names, text_or_hex,
 };
-use crate::headers::{add_headers, find_header};
-use crate::timestamp::parse_rfc3339;
+use crate::events::headers::{add_headers, find_header};
+use crate::events::timestamp::parse_rfc3339;
 use crate::{EventId, Headers};
 
 /// The content type prefix of a CloudEvents batch, which is not one message.

@@ -7,7 +7,7 @@ use bytes::Bytes;
 use serde::Deserialize;
 
 use super::Unreadable;
-use crate::headers::find_header;
+use crate::events::headers::find_header;
 use crate::{EventId, Headers, NewEvent};
 
 /// An event decoded by a consumer.

@@ -7,6 +7,17 @@
 //! Each change of a bucket's owner increases the bucket's *token*. A *fenced* write takes effect only if its token is
 //! still current, so a relay whose lease has expired cannot overwrite the next owner's changes.
 
+pub(crate) mod buckets;
+pub(crate) mod condition;
+pub(crate) mod lane;
+pub(crate) mod lease_state;
+pub(crate) mod ownership;
+pub(crate) mod peers;
+pub(crate) mod route_report;
+pub(crate) mod routes;
+pub(crate) mod store_error;
+pub(crate) mod wakeup;
+
 use std::fmt;
 use std::time::Duration;
 

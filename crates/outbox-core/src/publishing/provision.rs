@@ -4,7 +4,7 @@ use std::fmt;
 use std::pin::Pin;
 
 use crate::PublishError;
-use crate::error::{MAX_ERROR_BYTES, sanitize};
+use crate::publishing::error::{MAX_ERROR_BYTES, sanitize};
 
 /// What a call of `provision` may do. No mode deletes anything.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]

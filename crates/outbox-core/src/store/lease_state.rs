@@ -6,7 +6,7 @@ use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
 
-use crate::condition::ascii_json;
+use crate::store::condition::ascii_json;
 use crate::{Condition, RouteReport};
 
 /// The column `relays.condition`.

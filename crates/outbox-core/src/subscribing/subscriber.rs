@@ -7,8 +7,8 @@ use std::fmt;
 use async_trait::async_trait;
 use bytes::Bytes;
 
-use crate::error::{MAX_ERROR_BYTES, sanitize};
 use crate::mapping::MessageMapping;
+use crate::publishing::error::{MAX_ERROR_BYTES, sanitize};
 use crate::wire::{Format, Unreadable};
 use crate::{
     BrokerObject, Coverage, Delivery, Headers, KnownUse, Position, Progress, Provision, ProvisionError, Start,

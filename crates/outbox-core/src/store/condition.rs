@@ -4,7 +4,7 @@ use std::fmt::Write as _;
 
 use serde::{Deserialize, Serialize};
 
-use crate::error::sanitize;
+use crate::publishing::error::sanitize;
 
 /// The maximum length of each text field, in bytes. Kept short because the condition is written with every lease
 /// renewal.

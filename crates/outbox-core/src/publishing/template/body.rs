@@ -4,7 +4,7 @@ use serde_json::value::RawValue;
 use serde_json::{Map, Value};
 
 use super::text::Text;
-use crate::payload::is_json_type;
+use crate::events::payload::is_json_type;
 use crate::{ConfigError, Envelope, ErrorKind, Payload, PublishError};
 
 /// The value that stands for the event's payload.

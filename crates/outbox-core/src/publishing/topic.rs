@@ -5,7 +5,7 @@ use std::fmt::Write as _;
 use thiserror::Error;
 
 use crate::Envelope;
-use crate::placeholder::{Field, MissingHeader, Placeholder};
+use crate::publishing::placeholder::{Field, MissingHeader, Placeholder};
 
 /// The space to reserve in a topic for the values of its placeholders, so that it rarely has to grow.
 const USUAL_VALUE_BYTES: usize = 32;
@@ -296,7 +296,7 @@ mod tests {
             created_at: SystemTime::UNIX_EPOCH,
             attempt: 1,
             route_headers: Vec::new(),
-            send_scope: crate::send_key::SendScope::default(),
+            send_scope: crate::events::send_key::SendScope::default(),
         }
     }
 

@@ -4,7 +4,7 @@
 //! beginning, it would repeat messages that the inbox has forgotten. The consumer prevents both with the positions up
 //! to which it has stored each partition.
 
-use crate::position::{Log, Position};
+use crate::subscribing::position::{Log, Position};
 
 const NOT_CHECKED_YET: &str = "the subscription is missing, and is created once its stored position has been checked";
 

@@ -5,7 +5,7 @@
 
 use std::borrow::Cow;
 
-use crate::placeholder::{Field, MissingHeader, Placeholder};
+use crate::publishing::placeholder::{Field, MissingHeader, Placeholder};
 use crate::{ConfigError, Envelope, ErrorKind, PublishError, rfc3339_micros};
 
 const UNBALANCED: &str = "has unbalanced braces; write `{{` and `}}` for literal ones";

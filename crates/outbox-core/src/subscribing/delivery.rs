@@ -10,7 +10,7 @@ use std::fmt;
 use bytes::Bytes;
 
 use crate::Headers;
-use crate::headers::add_headers;
+use crate::events::headers::add_headers;
 use crate::wire::{Received, Unreadable, text_or_hex};
 
 /// One message from a broker.

@@ -10,7 +10,7 @@ use std::num::NonZeroU32;
 use std::sync::Arc;
 use std::time::Duration;
 
-use crate::causes::{causes, join_causes};
+use crate::publishing::causes::{causes, join_causes};
 
 /// The maximum length of an error message in bytes, which is the limit of the `last_error` column.
 pub(crate) const MAX_ERROR_BYTES: usize = 4096;

@@ -6,7 +6,7 @@ use bytes::Bytes;
 use serde::Serialize;
 use serde_json::value::RawValue;
 
-use crate::payload::is_json_type;
+use crate::events::payload::is_json_type;
 use crate::{Envelope, ErrorKind, EventId, Headers, Payload, PublishError, rfc3339_micros};
 
 /// The fields that precede the payload.

@@ -2,8 +2,8 @@
 
 use std::time::SystemTime;
 
-use crate::headers::find_header;
-use crate::send_key::{Parts, SendScope};
+use crate::events::headers::find_header;
+use crate::events::send_key::{Parts, SendScope};
 use crate::{EventId, Headers, NewEvent, Payload, SendKey};
 
 /// An estimate of the memory that a header takes in addition to its name and value.

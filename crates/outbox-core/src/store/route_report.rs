@@ -7,7 +7,7 @@ use std::fmt;
 use serde::{Deserialize, Serialize};
 
 use crate::EventId;
-use crate::condition::{ascii_json, shorten};
+use crate::store::condition::{ascii_json, shorten};
 
 /// A route's destination, settings and publish rate on one relay. Stored beside the [`Condition`](crate::Condition), so
 /// that operator tools need none of the relay's configuration.
