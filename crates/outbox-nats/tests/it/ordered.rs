@@ -265,8 +265,12 @@ mod slow {
             let subjects = [format!("{}.>", namespace.prefix)];
             let config =
                 json!({ "name": namespace.prefix, "subjects": subjects, "num_replicas": 2, "allow_batched": true });
+
+            // The cluster ignores requests until it has elected a leader.
+            let mut jetstream = namespace.jetstream.clone();
+            jetstream.set_timeout(Duration::from_secs(5));
             until(async || {
-                let created = namespace.jetstream.request(format!("STREAM.CREATE.{}", namespace.prefix), &config).await;
+                let created = jetstream.request(format!("STREAM.CREATE.{}", namespace.prefix), &config).await;
                 created.is_ok_and(|response: Value| response["error"].is_null())
             })
             .await;

@@ -1,5 +1,7 @@
 //! The subscriber's limits, filters and starting position.
 
+use std::time::Duration;
+
 use async_nats::ConnectOptions;
 use async_nats::jetstream::Context;
 use outbox_core::{Delivery, MAX_RECEIVE_BYTES, Origin, Position, Subscriber};
@@ -91,6 +93,8 @@ async fn header_that_the_client_cannot_parse_is_undecodable_and_can_be_acknowled
     let info = stream.context.get_stream(&stream.config.stream).await.unwrap();
     let subject = info.cached_info().config.subjects[0].replace('*', "wanted");
     stream.config = stream.config.with_filter_subject(&subject);
+    // The header makes the client drop its connection, so the first pull lasts until this timeout.
+    stream.config.connection.connect_timeout = Duration::from_secs(15);
     let mut raw = TcpStream::connect(url.trim_start_matches("nats://")).await.unwrap();
     let head = format!("CONNECT {{\"headers\":true}}\r\nHPUB {subject} 20 23\r\n");
     let odd = b"NATS/1.0\r\na: b\xfcc\r\n\r\nodd\r\n";
