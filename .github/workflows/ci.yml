@@ -15,12 +15,18 @@ permissions:
 jobs:
   required:
     runs-on: ubuntu-24.04
-    # Without a cache, this takes up to 90 minutes on 2 cores.
+    # Without a cache, all parts together take up to 90 minutes on 2 cores.
     timeout-minutes: 180
+    strategy:
+      fail-fast: false
+      matrix:
+        part: [lint, lint-frameworks, tests, demo, rustdoc]
+    env:
+      PART: ${{ matrix.part }}
     steps:
       - uses: actions/checkout@v7
       - uses: ./.github/actions/setup
-      - run: .ci/run
+      - run: .ci/run "$PART"
 
   macos:
     runs-on: macos-15

@@ -1,6 +1,7 @@
 //! `cargo xtask ci`: runs named parts in turn and stops at the first failure.
 
 mod features;
+mod frameworks;
 mod parts;
 
 use self::parts::{FULL, Part, REQUIRED};
@@ -43,7 +44,7 @@ mod tests {
     #[test]
     fn parts_are_selected_by_tier_name_or_starting_point() {
         let names = |text| select(&words(text)).map(|parts| parts.iter().map(|part| part.0).collect::<Vec<_>>());
-        assert_eq!(names(""), Ok(vec!["lint", "tests", "demo", "rustdoc"]));
+        assert_eq!(names(""), Ok(vec!["lint", "lint-frameworks", "tests", "demo", "rustdoc"]));
         assert_eq!(names("--from demo"), Ok(vec!["demo", "rustdoc"]));
         assert_eq!(names("--full clusters lint"), Ok(vec!["clusters", "lint"]));
         assert_eq!(names("--full").unwrap().len(), REQUIRED.len() + FULL.len());

@@ -3,13 +3,10 @@
 use std::process::Command;
 
 use outbox_services::install::POSTGRES_MAJORS;
-use outbox_services::orms;
 
-use super::features;
-use crate::cargo::{bin_dir, build_binaries, cargo, cargo_tool, clippy, execute, output, root, share_lock};
-use crate::{
-    Outcome, brokers, chaos, chart, compat, demo, dist, drivers, error_text, fuzz, progress, scripts, test, tidy, words,
-};
+use super::{features, frameworks};
+use crate::cargo::{bin_dir, build_binaries, cargo, cargo_tool, clippy, execute, output, share_lock};
+use crate::{Outcome, brokers, chaos, chart, compat, demo, dist, drivers, fuzz, scripts, test, tidy, words};
 
 /// A name and the checks that it stands for.
 pub(super) type Part = (&'static str, fn() -> Outcome);
@@ -20,6 +17,7 @@ const NEWEST: u32 = *POSTGRES_MAJORS.end();
 /// The parts that every change must pass.
 pub(super) static REQUIRED: &[Part] = &[
     ("lint", lint),
+    ("lint-frameworks", frameworks::lint),
     ("tests", || tests(NEWEST, "--ci")),
     ("demo", || demos(["--broker stdout", "--broker rabbitmq"].map(str::to_owned))),
     // `--examples` enables the features of dev-dependencies, so Cargo reuses the crates that clippy checked.
@@ -71,23 +69,7 @@ fn lint() -> Outcome {
     tidy::run(&[])?;
     scripts::lint()?;
     scripts::lint_shell_and_workflows()?;
-    outbox_services::debezium::lint().map_err(error_text)?;
-    lint_orm_writers().map_err(error_text)?;
     clippy(&["--workspace", "--all-features", "--all-targets"])
-}
-
-fn lint_orm_writers() -> outbox_services::Result<()> {
-    let writers = root().join("tests/it/adopt/writers");
-    orms::compile_with_hibernate(&writers.join("HibernateWriter.java"), &bin_dir().join("classes"), &progress)?;
-    orms::check_django_types(&writers.join("django_writer.py"), &progress)?;
-
-    let filter = root().join("examples/producers/SkipOutbox.java");
-    orms::compile_with_hibernate(&filter, &bin_dir().join("classes"), &progress)?;
-    outbox_services::drivers::lint_python(&root().join("tests/it/frameworks/projects"), &progress)?;
-
-    let writers = root().join("tests/it/delivery/writers");
-    orms::compile_with_hibernate(&writers.join("OrderWriter.java"), &bin_dir().join("classes"), &progress)?;
-    orms::check_sqlalchemy(&writers.join("order_writer.py"), &progress)
 }
 
 fn tests(pg_major: u32, arguments: &str) -> Outcome {
@@ -151,6 +133,13 @@ fn providers() -> Outcome {
 
 #[cfg(test)]
 mod tests {
+    #[test]
+    fn workflow_has_a_job_for_every_required_part() {
+        let names: Vec<&str> = super::REQUIRED.iter().map(|part| part.0).collect();
+        let matrix = format!("part: [{}]", names.join(", "));
+        assert!(include_str!("../../../.github/workflows/ci.yml").contains(&matrix), "ci.yml needs `{matrix}`");
+    }
+
     #[test]
     fn every_end_to_end_module_belongs_to_one_long_part() {
         let calls = include_str!("parts.rs").split("|| long(\"").skip(1);
