@@ -295,6 +295,7 @@ mod tests {
             headers: Headers::from([("tenant".into(), "a b".into())]),
             created_at: SystemTime::UNIX_EPOCH,
             attempt: 1,
+            batch_order: crate::BatchOrder::Any,
             route_headers: Vec::new(),
             send_scope: crate::events::send_key::SendScope::default(),
         }
