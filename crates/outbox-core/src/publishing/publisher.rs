@@ -58,6 +58,13 @@ use crate::{BrokerObject, ConfigError, Envelope, ErrorKind, Provision, Provision
 /// [defers](PublishError::deferred) the events behind a withheld one can forward `capabilities` and
 /// `accepts_ordered_batches` too. One that changes an event's topic must implement [`topic`](Self::topic).
 ///
+/// - Return one outcome for each event that the wrapper was given. If it passes on only some of them, put their
+///   outcomes in place with [`PublishReport::merge`].
+/// - Change clones of the events. [`Envelope::new`] keeps neither the [batch's order](Envelope::batch_order) nor the
+///   [send key](Envelope::send_key).
+/// - To send one event as several messages, call [`Envelope::add_send_scope`] on each with a name of its own. A broker
+///   that deduplicates could otherwise keep only the first.
+///
 /// # Panics
 /// The relay survives a panic in `publish`, and retries each event in a batch of its own. An event that panics alone
 /// uses an attempt, as does one whose `topic` panics after it failed as `Misconfigured`. A panic in `check` counts as
@@ -234,9 +241,15 @@ impl PublishReport {
         self.slots.is_empty()
     }
 
-    /// Returns exactly `event_count` outcomes. Unfilled and missing slots are unconfirmed.
+    /// Returns exactly `event_count` outcomes. Unfilled and missing slots are unconfirmed. If there are too many slots,
+    /// all events are unconfirmed, because it is unknown which outcome belongs to which.
     #[must_use]
     pub fn into_outcomes(mut self, event_count: usize) -> Vec<Outcome> {
+        if self.len() > event_count {
+            let detail = format!("the publisher returned {} outcomes for {event_count} events", self.len());
+            return vec![Err(PublishError::new(ErrorKind::Unconfirmed, detail)); event_count];
+        }
+
         self.slots.resize(event_count, None);
         self.slots.into_iter().map(|slot| slot.unwrap_or_else(missing_outcome)).collect()
     }
@@ -247,11 +260,10 @@ impl PublishReport {
         self.slots.iter().flatten().filter_map(|outcome| outcome.as_ref().err())
     }
 
-    /// Adds the report of a part of the batch. `indexes` has the slot of each of the part's events.
-    #[doc(hidden)]
-    pub fn merge(&mut self, indexes: &[usize], mut part: Self) {
-        self.splits.append(&mut part.splits);
-        for (&index, outcome) in indexes.iter().zip(part.into_outcomes(indexes.len())) {
+    /// Adds the report for some of the batch's events. `indexes` has the position of each of them in the batch.
+    pub fn merge(&mut self, indexes: &[usize], mut other: Self) {
+        self.splits.append(&mut other.splits);
+        for (&index, outcome) in indexes.iter().zip(other.into_outcomes(indexes.len())) {
             self.set(index, outcome);
         }
     }
@@ -541,6 +553,15 @@ mod tests {
         let outcomes = report.into_outcomes(2);
         assert!(outcomes[0].as_ref().is_ok_and(|receipt| receipt.duplicate));
         assert_eq!(outcomes[1].as_ref().unwrap_err().kind(), ErrorKind::Unconfirmed);
+    }
+
+    #[test]
+    fn report_with_too_many_outcomes_confirms_nothing() {
+        // A wrapper has sent the only event as two messages, and the second has failed.
+        let outcomes = [Ok(Receipt::confirmed()), Err(PublishError::new(ErrorKind::Failed, "no"))];
+        let outcomes = PublishReport::from_iter(outcomes).into_outcomes(1);
+        assert_eq!(outcomes.len(), 1);
+        assert_eq!(outcomes[0].as_ref().unwrap_err().kind(), ErrorKind::Unconfirmed);
     }
 
     #[test]

@@ -269,7 +269,8 @@ mod tests {
     }
 
     fn kind(report: PublishReport) -> Result<(), ErrorKind> {
-        report.into_outcomes(1).remove(0).map(drop).map_err(|error| error.kind())
+        let events = report.len();
+        report.into_outcomes(events).remove(0).map(drop).map_err(|error| error.kind())
     }
 
     #[tokio::test(start_paused = true)]
