@@ -4,7 +4,8 @@
 use std::fmt;
 use std::time::{Duration, SystemTime};
 
-use serde::de::{Deserializer, Error, SeqAccess, Unexpected, Visitor};
+use serde::de::value::SeqAccessDeserializer;
+use serde::de::{Deserialize as _, Deserializer, Error, SeqAccess, Unexpected, Visitor};
 
 use crate::events::timestamp::parse_rfc3339;
 
@@ -118,7 +119,8 @@ pub fn split(text: &str) -> Vec<String> {
 /// # Errors
 /// Fails unless the value is a string with an integer and a unit.
 pub fn duration<'de, D: Deserializer<'de>>(deserializer: D) -> Result<Duration, D::Error> {
-    deserializer.deserialize_str(DurationVisitor)
+    let expected = r#"a duration with its unit, such as "500ms", "5s", "2m" or "1h""#;
+    deserializer.deserialize_str(QuantityVisitor { parse: parse_duration, expected })
 }
 
 /// Like [`duration`], for an optional field.
@@ -134,7 +136,8 @@ pub fn some_duration<'de, D: Deserializer<'de>>(deserializer: D) -> Result<Optio
 /// # Errors
 /// Fails unless the value is a string with an integer and a unit, and fits in a `usize`.
 pub fn bytes<'de, D: Deserializer<'de>>(deserializer: D) -> Result<usize, D::Error> {
-    deserializer.deserialize_str(SizeVisitor)
+    let expected = r#"a size with its unit, such as "512B", "64KiB", "16MiB" or "1GiB""#;
+    deserializer.deserialize_str(QuantityVisitor { parse: parse_size, expected })
 }
 
 /// Like [`bytes()`], for an optional field.
@@ -207,31 +210,20 @@ fn split_before(text: &str, is_match: impl Fn(char) -> bool) -> (&str, &str) {
     text.split_at(text.find(is_match).unwrap_or(text.len()))
 }
 
-struct DurationVisitor;
-
-impl Visitor<'_> for DurationVisitor {
-    type Value = Duration;
-
-    fn expecting(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str("a duration with its unit, such as \"500ms\", \"5s\", \"2m\" or \"1h\"")
-    }
-
-    fn visit_str<E: Error>(self, text: &str) -> Result<Duration, E> {
-        parse_duration(text).map_err(|_| E::invalid_value(Unexpected::Str(text), &self))
-    }
+struct QuantityVisitor<T> {
+    parse: fn(&str) -> Result<T, String>,
+    expected: &'static str,
 }
 
-struct SizeVisitor;
-
-impl Visitor<'_> for SizeVisitor {
-    type Value = usize;
+impl<T> Visitor<'_> for QuantityVisitor<T> {
+    type Value = T;
 
     fn expecting(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str("a size with its unit, such as \"512B\", \"64KiB\", \"16MiB\" or \"1GiB\"")
+        f.write_str(self.expected)
     }
 
-    fn visit_str<E: Error>(self, text: &str) -> Result<usize, E> {
-        parse_size(text).map_err(|_| E::invalid_value(Unexpected::Str(text), &self))
+    fn visit_str<E: Error>(self, text: &str) -> Result<T, E> {
+        (self.parse)(text).map_err(|_| E::invalid_value(Unexpected::Str(text), &self))
     }
 }
 
@@ -248,12 +240,8 @@ impl<'de> Visitor<'de> for TextsVisitor {
         Ok(split(text))
     }
 
-    fn visit_seq<A: SeqAccess<'de>>(self, mut list: A) -> Result<Vec<String>, A::Error> {
-        let mut texts = Vec::new();
-        while let Some(text) = list.next_element()? {
-            texts.push(text);
-        }
-        Ok(texts)
+    fn visit_seq<A: SeqAccess<'de>>(self, list: A) -> Result<Vec<String>, A::Error> {
+        Vec::deserialize(SeqAccessDeserializer::new(list))
     }
 }
 

@@ -4,10 +4,12 @@
 
 use std::fmt;
 use std::hash::Hasher as _;
-use std::time::{SystemTime, UNIX_EPOCH};
+use std::time::SystemTime;
 
 use siphasher::sip128::{Hasher128 as _, SipHasher13};
 use uuid::{Builder, Uuid};
+
+use super::timestamp::unix_nanos;
 
 /// Ends each text in the hash's input. The byte never occurs in UTF-8.
 const END_OF_TEXT: u8 = 0xff;
@@ -80,12 +82,5 @@ impl SendScope {
         hasher.write(&self.0.to_le_bytes());
         hasher.write(name.as_bytes());
         Self(hasher.finish128().h1)
-    }
-}
-
-fn unix_nanos(time: SystemTime) -> i128 {
-    match time.duration_since(UNIX_EPOCH) {
-        Ok(after) => after.as_nanos().cast_signed(),
-        Err(before) => -before.duration().as_nanos().cast_signed(),
     }
 }

@@ -20,10 +20,7 @@ const PRINTER: DateTimePrinter = DateTimePrinter::new().precision(Some(6));
 /// Never fails. As in ISO 8601, years after 9999 get a plus sign and extra digits, and years before 0 a minus sign.
 #[must_use]
 pub fn rfc3339_micros(time: SystemTime) -> String {
-    let micros = match time.duration_since(UNIX_EPOCH) {
-        Ok(after) => after.as_micros().cast_signed(),
-        Err(before) => -before.duration().as_micros().cast_signed(),
-    };
+    let micros = unix_nanos(time) / 1000;
 
     let eras = micros.div_euclid(MICROS_PER_ERA);
     let moved = Timestamp::UNIX_EPOCH + SignedDuration::from_micros_i128(micros.rem_euclid(MICROS_PER_ERA));
@@ -68,6 +65,14 @@ fn split_year(text: &str) -> Option<(i64, &str)> {
 
     let (year, rest) = text.split_at(length);
     Some((year.parse().ok()?, rest))
+}
+
+/// Returns the nanoseconds since 1970, which are negative for an earlier time.
+pub(super) fn unix_nanos(time: SystemTime) -> i128 {
+    match time.duration_since(UNIX_EPOCH) {
+        Ok(after) => after.as_nanos().cast_signed(),
+        Err(before) => -before.duration().as_nanos().cast_signed(),
+    }
 }
 
 #[cfg(test)]

@@ -19,10 +19,8 @@ struct State {
     errors: BTreeMap<&'static str, u64>,
     /// Whether the latest publish call failed because of the destination.
     is_failing: bool,
-    /// Whether the latest health check failed, unless a publish call has followed it.
-    is_unreachable: bool,
-    /// Whether any publish call or health check has been recorded.
-    is_used: bool,
+    /// Whether the latest health check passed, or a publish call has followed it. `None` before the first of either.
+    is_reachable: Option<bool>,
 }
 
 impl DestinationStats {
@@ -50,16 +48,13 @@ impl DestinationStats {
         }
 
         state.is_failing = acknowledged == 0 && blames_destination;
-        state.is_unreachable = false;
-        state.is_used = true;
+        state.is_reachable = Some(true);
     }
 
     /// Records the result of a health check. Passing one does not make up for a failed publish call, because a
     /// destination can answer checks and still refuse events.
     pub fn record_check(&self, result: &Result<(), PublishError>) {
-        let mut state = self.state.lock();
-        state.is_unreachable = result.is_err();
-        state.is_used = true;
+        self.state.lock().is_reachable = Some(result.is_ok());
     }
 
     /// The number of events that the destination has acknowledged.
@@ -79,11 +74,7 @@ impl DestinationStats {
     #[must_use]
     pub fn is_up(&self) -> Option<bool> {
         let state = self.state.lock();
-        if !state.is_used {
-            return None;
-        }
-
-        Some(!state.is_failing && !state.is_unreachable)
+        state.is_reachable.map(|is_reachable| is_reachable && !state.is_failing)
     }
 }
 

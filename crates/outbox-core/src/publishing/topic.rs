@@ -1,11 +1,10 @@
 //! Topic templates, which derive a topic name from an event's fields.
 
-use std::fmt::Write as _;
-
 use thiserror::Error;
 
 use crate::Envelope;
 use crate::publishing::placeholder::{Field, MissingHeader, Placeholder};
+use crate::wire::percent_encode;
 
 /// The space to reserve in a topic for the values of its placeholders, so that it rarely has to grow.
 const USUAL_VALUE_BYTES: usize = 32;
@@ -51,7 +50,7 @@ impl TopicTemplate {
     /// # Errors
     /// Returns [`TopicError::MissingHeader`] or [`TopicError::TooLong`].
     pub fn render(&self, event: &Envelope) -> Result<String, TopicError> {
-        self.render_with(event, |topic, value| self.push_escaped(topic, value))
+        self.render_with(event, |topic, value| topic.push_str(&percent_encode(value, |c| !self.syntax.needs_escape(c))))
     }
 
     /// Like [`render`](Self::render), with a custom escape, for a broker that does not allow `%` in a topic. `escape`
@@ -109,19 +108,6 @@ impl TopicTemplate {
                 topic.push(separator);
             }
             escape(topic, token);
-        }
-    }
-
-    /// Appends a field's value, percent-encoding the characters that have a meaning in a topic.
-    fn push_escaped(&self, topic: &mut String, value: &str) {
-        for c in value.chars() {
-            if self.syntax.needs_escape(c) {
-                for byte in c.encode_utf8(&mut [0; 4]).bytes() {
-                    let _ = write!(topic, "%{byte:02X}"); // writing to a String can't fail
-                }
-            } else {
-                topic.push(c);
-            }
         }
     }
 }

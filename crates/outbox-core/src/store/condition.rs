@@ -35,13 +35,6 @@ pub struct Condition {
 }
 
 impl Condition {
-    /// Serializes to at most a few KiB of ASCII JSON, so that error text cannot fail a renewal in any database
-    /// encoding.
-    #[must_use]
-    pub fn to_json(&self) -> String {
-        ascii_json(&self.shortened())
-    }
-
     /// Returns a copy whose texts are [shortened](shorten).
     pub(crate) fn shortened(&self) -> Self {
         let mut short = self.clone();
@@ -123,7 +116,7 @@ mod tests {
             listener_up: Some(false),
             ..Condition::default()
         };
-        let json = condition.to_json();
+        let json = ascii_json(&condition.shortened());
         assert!(json.is_ascii() && json.len() < 2_000 && !json.contains("\\n"), "{json}");
         assert!(json.contains(r#""breaker":"half-open""#), "{json}");
         let read = Condition::from_json(&json).unwrap();

@@ -32,7 +32,7 @@ pub struct LeaseState {
 }
 
 impl LeaseState {
-    /// Serializes to ASCII JSON, like [`Condition::to_json`].
+    /// Serializes to ASCII JSON with shortened texts, so that no error text can fail a renewal in any encoding.
     #[must_use]
     pub fn into_json(mut self) -> String {
         self.condition = self.condition.shortened();
@@ -82,7 +82,7 @@ mod tests {
     fn released_form_states_no_address_and_is_otherwise_written_back_byte_for_byte() {
         let known = RELEASED.replace(r#""destination":"0a1b","#, "").replace(r#""awaits_handler":false,"#, "");
         assert_eq!(LeaseState::from_json(RELEASED).into_json(), known);
-        assert_eq!(LeaseState::default().into_json(), Condition::default().to_json());
+        assert_eq!(LeaseState::default().into_json(), ascii_json(&Condition::default()));
     }
 
     #[test]

@@ -7,7 +7,7 @@ use std::fmt;
 use serde::{Deserialize, Serialize};
 
 use crate::EventId;
-use crate::store::condition::{ascii_json, shorten};
+use crate::store::condition::shorten;
 
 /// A route's destination, settings and publish rate on one relay. Stored beside the [`Condition`](crate::Condition), so
 /// that operator tools need none of the relay's configuration.
@@ -78,12 +78,6 @@ impl RouteReport {
 
     /// The maximum number of entries in [`refused_scheduled`](Self::refused_scheduled).
     pub const MAX_REFUSED: usize = 20;
-
-    /// Serializes to ASCII JSON, like [`Condition::to_json`](crate::Condition::to_json).
-    #[must_use]
-    pub fn to_json(&self) -> String {
-        ascii_json(&self.shortened())
-    }
 
     /// Returns a copy with at most [`MAX_TOPICS`](Self::MAX_TOPICS) paused topics, and with shortened texts.
     pub(crate) fn shortened(&self) -> Self {

@@ -23,19 +23,8 @@ pub enum Delivery {
 }
 
 impl Delivery {
-    /// Wraps the result of decoding a message. `original` returns its headers and body, and is called only on failure.
-    pub fn new(decoded: Result<Received, Unreadable>, original: impl FnOnce() -> (Headers, Bytes)) -> Self {
-        match decoded {
-            Ok(event) => Self::Event(event),
-            Err(error) => {
-                let (headers, body) = original();
-                Self::Undecodable(Undecodable::new(error.to_string(), headers, body))
-            }
-        }
-    }
-
-    /// Like [`new`](Self::new), for a subscriber that may have to [keep originals](crate::Subscriber::keep_originals).
-    /// `original` is called if decoding has failed, or if `keeps_original` is set.
+    /// Wraps the result of decoding a message. `original` is called only if decoding has failed, or if the subscriber
+    /// must [keep originals](crate::Subscriber::keep_originals).
     pub fn keeping(
         keeps_original: bool,
         decoded: Result<Received, Unreadable>,

@@ -57,12 +57,8 @@ impl Start {
 }
 
 fn listed_or_beginning(positions: &[(Log, Position)], partition: &str, identity: Option<&str>) -> Position {
-    for (log, position) in positions {
-        if log.partition == partition && log.identity.as_deref() == identity {
-            return *position;
-        }
-    }
+    let listed = positions.iter().find(|(log, _)| log.partition == partition && log.identity.as_deref() == identity);
 
-    // The partition was added or recreated after the positions were stored, so it must be read from the beginning.
-    Position::BEGINNING
+    // An unlisted partition was added or recreated after the positions were stored, so it is read from the beginning.
+    listed.map_or(Position::BEGINNING, |(_, position)| *position)
 }

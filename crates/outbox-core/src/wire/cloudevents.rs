@@ -239,7 +239,7 @@ fn is_required(attribute: &str) -> bool {
 
 /// Percent-encodes the value if it contains characters that CloudEvents forbids in attributes.
 fn encode_attribute(value: &str) -> Cow<'_, str> {
-    if value.contains(is_forbidden) { percent_encode(value, is_allowed) } else { Cow::Borrowed(value) }
+    if value.contains(is_forbidden) { percent_encode(value, |c| !is_forbidden(c)) } else { Cow::Borrowed(value) }
 }
 
 /// Encodes an optional attribute, or returns `None` if it is empty, which the specification forbids.
@@ -253,10 +253,6 @@ fn encode_time<'a>(time: SystemTime) -> Option<Cow<'a, str>> {
 
     // Only such a year is written with a sign.
     if text.starts_with(['+', '-']) { None } else { Some(Cow::Owned(text)) }
-}
-
-fn is_allowed(c: char) -> bool {
-    !is_forbidden(c)
 }
 
 fn is_forbidden(c: char) -> bool {

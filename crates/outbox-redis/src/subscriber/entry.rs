@@ -53,7 +53,7 @@ impl Entry {
         let Some(fields) = &self.fields else {
             let error = Unreadable::new(format!("the entry {}", self.id), "was trimmed or deleted while pending");
             let headers = Headers::from([("entry-id".to_owned(), self.id.to_string())]);
-            return Delivery::new(Err(error), || (headers, Bytes::new()));
+            return Delivery::Undecodable(Undecodable::new(error.to_string(), headers, Bytes::new()));
         };
 
         Delivery::keeping(keeps_original, decode(pairs(fields), format), || original(fields))

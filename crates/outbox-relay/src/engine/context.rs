@@ -46,7 +46,7 @@ impl<'a> Context<'a> {
             queue: Queue::new(config, now),
             window: Window::new(config.window, config.window_bytes),
             recovery: Recovery::new(config.cautious_window()),
-            quota: Quota::unshared(),
+            quota: Quota::new(None),
             backoff: StoreBackoff::default(),
             store_ready_at: now,
         }

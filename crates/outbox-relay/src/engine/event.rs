@@ -24,6 +24,7 @@ pub(super) const MAX_CRASHES: u32 = 3;
 pub(super) type BoxedEvent = Box<Event>;
 
 /// Identifies an aggregate: the store's hash of its type and ID.
+/// The store calls it the `key`, even on an unordered route.
 pub(super) type AggregateHash = u64;
 
 /// A row of the outbox, with the state of its delivery.
@@ -69,13 +70,12 @@ pub(super) struct Event {
 
 impl Event {
     pub(super) fn new(claimed: Claimed, key: Key, config: &RouteConfig, now: Instant) -> BoxedEvent {
-        let aggregate = aggregate_of(&claimed);
         let bytes = claimed.envelope.bytes();
         let row = claimed.retrying;
 
         Box::new(Self {
             envelope: claimed.envelope,
-            aggregate,
+            aggregate: claimed.key,
             key,
             bucket: claimed.bucket,
             bytes,
@@ -180,7 +180,7 @@ impl Key {
     /// The key that an event from the store has on a route with this ordering.
     pub(super) fn of_claimed(claimed: &Claimed, ordering: Ordering) -> Self {
         if ordering == Ordering::Aggregate {
-            Self::of_aggregate(aggregate_of(claimed))
+            Self::of_aggregate(claimed.key)
         } else {
             Self(claimed.envelope.id.cast_unsigned())
         }
@@ -208,11 +208,6 @@ pub(super) struct LatestCall {
     pub(super) follows_success: bool,
     /// The topic whose slot the call holds. Only the call's first event records it, so that the slot is released once.
     pub(super) slot_topic: Option<Arc<str>>,
-}
-
-/// The aggregate of an event from the store. The store calls it the `key`, even on an unordered route.
-pub(super) fn aggregate_of(claimed: &Claimed) -> AggregateHash {
-    claimed.key
 }
 
 /// When an event with this retry row may be sent.

@@ -15,7 +15,6 @@ use tokio_util::sync::CancellationToken;
 use tracing::Instrument as _;
 
 use super::command::{Command, Response, Stop};
-use super::deadline::earlier;
 use super::executor::Executor;
 use super::idle::IdleTracker;
 use super::pipeline::Pipeline;
@@ -126,11 +125,7 @@ impl<'a> EventLoop<'a> {
     }
 
     fn next_deadline(&self, idle_deadline: Option<Instant>, now: Instant) -> Instant {
-        let heartbeat = now + HEARTBEAT;
-        match earlier(self.pipeline.next_deadline(), idle_deadline) {
-            Some(deadline) => deadline.min(heartbeat),
-            None => heartbeat,
-        }
+        [self.pipeline.next_deadline(), idle_deadline].into_iter().flatten().fold(now + HEARTBEAT, Instant::min)
     }
 
     /// Waits for whatever gives the pipeline work next, and passes it on if it is a response or a wakeup.

@@ -4,7 +4,7 @@
 //! divide each limit equally.
 
 use std::sync::Arc;
-use std::sync::atomic::{AtomicUsize, Ordering::Relaxed};
+use std::sync::atomic::Ordering::Relaxed;
 
 use super::shared::SharedRoute;
 
@@ -28,12 +28,8 @@ pub(super) struct Quota {
 }
 
 impl Quota {
-    pub(super) fn unshared() -> Self {
-        Self { route: None, is_busy: false, requests: 0, divisor: 1 }
-    }
-
-    pub(super) fn of(route: Arc<SharedRoute>) -> Self {
-        Self { route: Some(route), is_busy: false, requests: 0, divisor: 1 }
+    pub(super) fn new(route: Option<Arc<SharedRoute>>) -> Self {
+        Self { route, is_busy: false, requests: 0, divisor: 1 }
     }
 
     pub(super) fn shared_route(&self) -> Option<&SharedRoute> {
@@ -75,7 +71,8 @@ impl Quota {
     /// Tells the other outboxes how many requests this pipeline has in flight.
     pub(super) fn record_requests(&mut self, own: usize) {
         if let Some(route) = &self.route {
-            replace_contribution(&route.requests, self.requests, own);
+            // With wrapping arithmetic, one atomic addition can also subtract.
+            route.requests.fetch_add(own.wrapping_sub(self.requests), Relaxed);
         }
         self.requests = own;
     }
@@ -98,12 +95,6 @@ impl Drop for Quota {
     }
 }
 
-/// Changes one pipeline's part of a sum.
-fn replace_contribution(sum: &AtomicUsize, before: usize, after: usize) {
-    // With wrapping arithmetic, one atomic addition can also subtract.
-    sum.fetch_add(after.wrapping_sub(before), Relaxed);
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -116,7 +107,7 @@ mod tests {
     #[test]
     fn busy_pipelines_divide_the_limits_and_all_keep_a_minimum() {
         let route = Arc::new(SharedRoute::default());
-        let mut quotas: Vec<_> = (0..1_000).map(|_| Quota::of(Arc::clone(&route))).collect();
+        let mut quotas: Vec<_> = (0..1_000).map(|_| Quota::new(Some(Arc::clone(&route)))).collect();
         let limit_with = |quotas: &mut [Quota], busy: usize| {
             for at in (0..quotas.len()).chain([0]) {
                 quotas[at].update(at < busy, 0, 0);

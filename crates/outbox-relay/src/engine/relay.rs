@@ -297,18 +297,15 @@ impl Added {
         // The table was built from the added routes.
         let selection = routing_table.selection(&self.config.name).expect("every added route has a selection");
 
-        let route = Route::from_validated(
+        Route::from_validated(
             self.config,
             selection,
             Arc::clone(store),
             self.publisher,
+            self.wakeup,
             Arc::clone(crash_isolation_lock),
             tenant,
-        );
-        match self.wakeup {
-            Some(wakeup) => route.with_wakeup(wakeup),
-            None => route,
-        }
+        )
     }
 }
 

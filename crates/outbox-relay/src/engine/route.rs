@@ -59,6 +59,7 @@ impl Route {
     /// Creates one of a relay's routes from a validated config.
     ///
     /// - `selection` says which events are the route's.
+    /// - `wakeup` replaces polling.
     /// - `crash_isolation_lock` lets only one route of the process at a time test whether an event crashes it.
     /// - `tenant` is set if the process serves many outboxes, which then share the publisher.
     pub(super) fn from_validated(
@@ -66,13 +67,14 @@ impl Route {
         selection: Selection,
         store: Arc<dyn Store>,
         publisher: Arc<dyn Publisher>,
+        wakeup: Option<Box<dyn Wakeup>>,
         crash_isolation_lock: Arc<Mutex<()>>,
         tenant: Option<Tenant>,
     ) -> Self {
         // A publisher that panics here does so again when the route runs, which reports the panic as an error.
         config.adapt_to(catch_unwind(AssertUnwindSafe(|| publisher.capabilities())).unwrap_or_default());
 
-        let wakeup = Box::new(PollWakeup::new(config.poll_interval));
+        let wakeup = wakeup.unwrap_or_else(|| Box::new(PollWakeup::new(config.poll_interval)));
         let is_one_of_many_outboxes = tenant.is_some();
 
         let mut reporter = Reporter::new(&config.name);
@@ -102,12 +104,6 @@ impl Route {
             // Many outboxes share one publisher, so none of them may close it.
             closes_publisher: !is_one_of_many_outboxes,
         }
-    }
-
-    /// Replaces polling with a custom wake-up source.
-    pub(super) fn with_wakeup(mut self, wakeup: Box<dyn Wakeup>) -> Self {
-        self.wakeup = wakeup;
-        self
     }
 
     /// Returns a handle to the route's status and counters.
@@ -281,7 +277,7 @@ fn build_pipeline<'a>(
     let seed = fastrand::u64(..);
     let mut cx = Context::new(&executor.config, reporter, Instant::now(), seed);
     if let Some(tenant) = &executor.tenant {
-        cx.quota = Quota::of(Arc::clone(&tenant.shared));
+        cx.quota = Quota::new(Some(Arc::clone(&tenant.shared)));
         cx.queue.share_retry_budget(&tenant.shared.retrying_outboxes);
     }
 

@@ -65,7 +65,7 @@ impl Supervisor {
             Ok(outcome) => Some(outcome),
             Err(error) => {
                 let name = self.names.get(&error.id()).cloned().unwrap_or_default();
-                Some(Err(RunError::of_own_task(name, error)))
+                Some(Err(RunError::new(name, "it", error)))
             }
         }
     }

@@ -23,11 +23,6 @@ impl RunError {
         Self { route, reason }
     }
 
-    /// Describes the failure of the route's own task, as in "route `orders` ended: it panicked".
-    pub(super) fn of_own_task(route: String, error: JoinError) -> Self {
-        Self::new(route, "it", error)
-    }
-
     /// Returns the route name, or `(scheduled)` or `(unrouted)` for the tasks that serve all routes.
     #[must_use]
     pub fn route(&self) -> &str {

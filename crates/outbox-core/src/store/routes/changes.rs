@@ -2,12 +2,8 @@
 
 use super::{Filter, Named};
 
-/// Describes in one line how `routes` differ from those `in_force`. Returns `None` if they are equal.
-pub(super) fn describe_changes(routes: &[Named], in_force: &[Named]) -> Option<String> {
-    if routes == in_force {
-        return None;
-    }
-
+/// Describes in one line how `routes` differ from those `in_force`. They must not be equal.
+pub(super) fn describe_changes(routes: &[Named], in_force: &[Named]) -> String {
     let mut changes = Vec::new();
     for Named { name, filter } in routes {
         match filter_of(in_force, name) {
@@ -23,7 +19,7 @@ pub(super) fn describe_changes(routes: &[Named], in_force: &[Named]) -> Option<S
         }
     }
 
-    if changes.is_empty() { Some("the same routes in a different order".to_owned()) } else { Some(changes.join("; ")) }
+    if changes.is_empty() { "the same routes in a different order".to_owned() } else { changes.join("; ") }
 }
 
 fn filter_of<'a>(routes: &'a [Named], name: &str) -> Option<&'a Filter> {

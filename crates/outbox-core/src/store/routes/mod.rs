@@ -115,10 +115,11 @@ impl Routes {
     /// for relays that are known to disagree.
     #[must_use]
     pub fn difference(&self, in_force: &Self) -> String {
-        match describe_changes(&self.0, &in_force.0) {
-            Some(changes) => changes,
-            // The routes are equal, so the relays must disagree on the other thing.
-            None => "the queued destinations differ".to_owned(),
+        // If the routes are equal, the relays must disagree on the other thing.
+        if self == in_force {
+            "the queued destinations differ".to_owned()
+        } else {
+            describe_changes(&self.0, &in_force.0)
         }
     }
 }

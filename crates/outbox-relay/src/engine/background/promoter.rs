@@ -147,11 +147,7 @@ impl Promoter {
 
     /// Polls the store once, or returns `None` on shutdown. It is safe to cancel the call, because it is atomic.
     async fn promote(&mut self, shutdown: &CancellationToken) -> Option<Result<Promotion, StoreError>> {
-        tokio::select! {
-            biased;
-            () = shutdown.cancelled() => None,
-            promoted = self.store.promote(&self.route) => Some(promoted),
-        }
+        shutdown.run_until_cancelled(self.store.promote(&self.route)).await
     }
 
     /// Whether this relay polls for scheduled events. Only the owner of the first route's first bucket does, so the

@@ -49,10 +49,7 @@ impl Watcher {
     pub(crate) async fn run(mut self, shutdown: CancellationToken) {
         while !shutdown.is_cancelled() {
             if self.owns_buckets() {
-                let ended = tokio::select! {
-                    ended = self.search() => ended,
-                    () = shutdown.cancelled() => return,
-                };
+                let Some(ended) = shutdown.run_until_cancelled(self.search()).await else { return };
 
                 if let Err(error) = ended {
                     tracing::debug!(%error, "restarting the scan for unrouted events");
@@ -99,7 +96,7 @@ impl Watcher {
 
         let Some(event) = batch.events.first() else {
             *found = None;
-            self.set_reported(None);
+            self.reported.send_replace(None);
 
             // If the rechecked event is gone, the rows after it have yet to be scanned.
             let has_more_to_scan = is_recheck || !batch.complete;
@@ -107,16 +104,8 @@ impl Watcher {
         };
 
         *found = Some(Found { id: event.envelope.id, key: event.key });
-        self.set_reported(Some(Unrouted::new(&event.envelope)));
+        self.reported.send_replace(Some(Unrouted::new(&event.envelope)));
         Ok(RECHECK_DELAY)
-    }
-
-    fn set_reported(&self, unrouted: Option<Unrouted>) {
-        self.reported.send_if_modified(|current| {
-            let has_changed = *current != unrouted;
-            *current = unrouted;
-            has_changed
-        });
     }
 
     fn log_reported(&mut self, now: Instant) {

@@ -27,11 +27,11 @@ impl<T> StuckRows<T> {
         &self.rows
     }
 
-    pub(super) fn add(&mut self, rows: impl IntoIterator<Item = T>, now: Instant) {
+    pub(super) fn add(&mut self, row: T, now: Instant) {
         if self.rows.is_empty() {
             self.retry_at = Some(now + RETRY_INTERVAL);
         }
-        self.rows.extend(rows);
+        self.rows.push(row);
     }
 
     /// Puts back rows that [`Self::take_due`] handed out, because their statement failed.

@@ -147,7 +147,7 @@ impl Settler {
     /// Retries an event's settle periodically. Meanwhile it counts for less in the window, so publishing goes on.
     fn mark_stuck(&mut self, cx: &mut Context<'_>, mut acked: Acked) {
         cx.window.mark_stuck(&mut acked.permit);
-        self.pending.mark_stuck([acked], cx.now);
+        self.pending.mark_stuck(acked, cx.now);
     }
 }
 

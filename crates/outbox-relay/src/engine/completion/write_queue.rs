@@ -119,7 +119,7 @@ impl WriteQueue {
     /// Keeps a write-back whose row another transaction has locked, to retry it later.
     pub(super) fn mark_stuck(&mut self, mut write: Write, now: Instant) {
         write.stuck_since.get_or_insert(now);
-        self.stuck.add([write], now);
+        self.stuck.add(write, now);
     }
 
     /// Takes back the writes of a statement that failed for a reason unrelated to its rows. They stay first in line.

@@ -139,7 +139,7 @@ impl<'a> Pipeline<'a> {
         // Only dispatch can work without the store.
         if !self.is_store_ready() {
             self.run_dispatch(self.grant());
-            self.take_dispatch_commands(commands);
+            commands.extend(self.dispatch.take_commands());
             return;
         }
 
@@ -152,9 +152,9 @@ impl<'a> Pipeline<'a> {
         // Dispatch may add a write-back, such as a crash marker, which can then start in the same poll.
         self.run_dispatch(grant);
         self.poll_write_backs(commands);
-        self.take_dispatch_commands(commands);
+        commands.extend(self.dispatch.take_commands());
 
-        self.poll_crash_reset(commands);
+        commands.extend(self.lease.poll_crash_reset(&mut self.cx));
 
         // Reads come last, because they depend on the space that dispatch has left in the queue.
         self.poll_reads(grant, commands);
@@ -172,7 +172,7 @@ impl<'a> Pipeline<'a> {
         }
 
         // Dispatch may have issued commands in reply to a response, before the pipeline began to stop.
-        self.take_dispatch_commands(commands);
+        commands.extend(self.dispatch.take_commands());
     }
 
     /// Releases the drained buckets, so that a slow call delays only the aggregates of its own buckets.
@@ -225,16 +225,6 @@ impl<'a> Pipeline<'a> {
 
     fn poll_write_backs(&mut self, commands: &mut Vec<Command>) {
         commands.extend(self.completion.poll_write(self.cx.now, self.lease.ownership()));
-    }
-
-    /// Dispatch buffers its commands, because it also issues some while it handles a response.
-    fn take_dispatch_commands(&mut self, commands: &mut Vec<Command>) {
-        commands.extend(self.dispatch.take_commands());
-    }
-
-    /// After a takeover from a crashed relay, resets its stored crash counts once this relay has caught up.
-    fn poll_crash_reset(&mut self, commands: &mut Vec<Command>) {
-        commands.extend(self.lease.poll_crash_reset(&mut self.cx));
     }
 
     fn poll_reads(&mut self, grant: LeaseGrant, commands: &mut Vec<Command>) {

@@ -12,7 +12,7 @@ use super::limits::Limits;
 use super::scheduler::Scheduler;
 use super::spill::Reload;
 use crate::Ordering;
-use crate::engine::event::{AggregateHash, Event, Key, aggregate_of};
+use crate::engine::event::{AggregateHash, Event, Key};
 use crate::telemetry::BatchTimer;
 
 /// The queue, borrowed to add the events of one read.
@@ -32,7 +32,7 @@ impl<'q> Intake<'q> {
     pub(super) fn add_new_events(&mut self, events: Vec<Claimed>, skipped: &[(AggregateHash, i64)]) {
         for claimed in events {
             let key = Key::of_claimed(&claimed, self.scheduler.config.ordering);
-            let aggregate = aggregate_of(&claimed);
+            let aggregate = claimed.key;
             let id = claimed.envelope.id;
 
             if self.admits_new_event(key, aggregate, id) {
@@ -65,7 +65,7 @@ impl<'q> Intake<'q> {
 
         for claimed in events {
             let key = Key::of_claimed(&claimed, self.scheduler.config.ordering);
-            let aggregate = aggregate_of(&claimed);
+            let aggregate = claimed.key;
             let limit = *limit_by_aggregate.entry(aggregate).or_insert_with(|| self.reload_limit(reload, aggregate));
 
             if self.admits_reloaded_event(key, aggregate, limit) {

@@ -34,8 +34,7 @@ impl Memory {
 
         Self {
             limits: Limits::new(config),
-            spilled: SpillTracker::new(config.ordering, config.batch_size)
-                .with_ordered_batch_budget(ordered_batch_budget),
+            spilled: SpillTracker::new(config.ordering, config.batch_size, ordered_batch_budget),
             newly_spilled: Vec::new(),
             is_ordered: config.ordering == Ordering::Aggregate,
         }

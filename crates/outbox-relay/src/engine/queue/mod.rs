@@ -504,17 +504,13 @@ impl Queue {
     /// Sets the buckets whose owners keep crashing. The cause may be any of their events, so all are crash suspects.
     pub(super) fn set_suspect_buckets(&mut self, buckets: Buckets, now: Instant) {
         self.crash_suspects.set_buckets(buckets);
-        self.recheck_crash_suspects(now);
+        // The keys that are still suspected return to this state.
+        self.scheduler(now).wake_all(&State::CrashSuspect);
     }
 
     /// Stops suspecting events of this type merely for being in a suspect bucket, until another bucket becomes one.
     pub(super) fn exempt_from_suspicion(&mut self, event_type: &str, now: Instant) {
         self.crash_suspects.exempt(event_type);
-        self.recheck_crash_suspects(now);
-    }
-
-    /// Makes the keys ready that are no longer suspected. The others return to `CrashSuspect` when they are woken.
-    fn recheck_crash_suspects(&mut self, now: Instant) {
         self.scheduler(now).wake_all(&State::CrashSuspect);
     }
 }

@@ -32,10 +32,7 @@ fn calls(one: CallMode, other: CallMode) -> CallMode {
 
 /// Returns the lower of two limits, where `None` is no limit.
 fn lower(one: Option<usize>, other: Option<usize>) -> Option<usize> {
-    match (one, other) {
-        (Some(one), Some(other)) => Some(one.min(other)),
-        _ => one.or(other),
-    }
+    one.into_iter().chain(other).min()
 }
 
 /// Returns the error that blames the event least, with the messages of the others appended.

@@ -42,10 +42,7 @@ impl Destination {
         let mut splits = Vec::new();
         let outcomes = match timeout(limit, call).await {
             Ok(Ok(mut report)) => {
-                for error in report.take_splits() {
-                    let detail = self.labelled(&error.report());
-                    splits.push(error.with_detail(detail));
-                }
+                splits.extend(report.take_splits().into_iter().map(|error| self.label(error)));
                 report.into_outcomes(events.len())
             }
             // The only event must have caused the panic. It gets an ordinary failure, so that an outage of another

@@ -103,12 +103,7 @@ impl StdoutPublisher {
     /// Writes to any writer. It may block; it is flushed before anything is confirmed.
     pub fn from_writer(writer: impl Write + Send + 'static) -> Self {
         // Lines are combined only for a writer that is known to be unbuffered, as in `new`.
-        Self::chunked(writer, LINE_BY_LINE)
-    }
-
-    /// Combines whole lines into writes of up to `chunk_bytes`.
-    fn chunked(writer: impl Write + Send + 'static, chunk_bytes: usize) -> Self {
-        Self::from_output(Output::new(Box::new(writer), chunk_bytes))
+        Self::from_output(Output::new(Box::new(writer), LINE_BY_LINE))
     }
 
     fn from_output(out: Output) -> Self {

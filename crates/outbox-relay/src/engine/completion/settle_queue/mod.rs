@@ -126,13 +126,10 @@ impl SettleQueue {
         }
     }
 
-    /// Keeps events whose rows are stuck, to retry them periodically.
-    pub(super) fn mark_stuck(&mut self, events: impl IntoIterator<Item = Acked>, now: Instant) {
-        let stuck = events.into_iter().map(|mut event| {
-            event.stuck_since.get_or_insert(now);
-            event
-        });
-        self.stuck.add(stuck, now);
+    /// Keeps an event whose row is stuck, to retry it periodically.
+    pub(super) fn mark_stuck(&mut self, mut event: Acked, now: Instant) {
+        event.stuck_since.get_or_insert(now);
+        self.stuck.add(event, now);
     }
 
     /// Ends the running statement, whose events the caller drops.

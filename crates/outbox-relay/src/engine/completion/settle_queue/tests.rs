@@ -57,7 +57,7 @@ fn settle_past(queue: &mut SettleQueue, now: Instant, is_locked: impl Fn(i64) ->
     let mut ids: Vec<i64> = events.iter().map(|unsettled| unsettled.confirmed.id).collect();
     ids.sort_unstable();
     let locked = events.into_iter().filter(|event| is_locked(event.confirmed.id));
-    queue.mark_stuck(locked, now);
+    locked.for_each(|event| queue.mark_stuck(event, now));
     queue.on_deleted();
     Some(ids)
 }

@@ -73,8 +73,9 @@ impl Entry {
 
 /// Which events are spilled.
 impl SpillTracker {
-    pub(super) fn new(ordering: Ordering, batch_size: usize) -> Self {
-        Self::empty(ordering == Ordering::Aggregate, Sizing { batch_size, ordered_batch_budget: batch_size })
+    /// `ordered_batch_budget` is how many events the aggregates with ordered batches may hold in total.
+    pub(super) fn new(ordering: Ordering, batch_size: usize, ordered_batch_budget: usize) -> Self {
+        Self::empty(ordering == Ordering::Aggregate, Sizing { batch_size, ordered_batch_budget })
     }
 
     fn empty(is_ordered: bool, sizing: Sizing) -> Self {
@@ -209,11 +210,9 @@ impl SpillTracker {
 
     /// Requests the postponed reloads that are due.
     pub(super) fn request_due_reloads(&mut self, now: Instant) {
-        while let Some(Reverse((until, aggregate))) = self.postponed.peek().copied() {
-            if until > now {
-                break;
-            }
-
+        while let Some(&Reverse((until, aggregate))) = self.postponed.peek()
+            && until <= now
+        {
             self.postponed.pop();
             if let Some(entry) = self.aggregates.get_mut(&aggregate)
                 && entry.plan.postponed_until() == Some(until)
@@ -298,12 +297,6 @@ impl SpillTracker {
 ///   all aggregates share.
 /// - If a consumer's handler takes a whole batch in one call, the limit is at least the size that this handler wants.
 impl SpillTracker {
-    /// Sets how many events the aggregates with ordered batches may hold in total.
-    pub(super) fn with_ordered_batch_budget(mut self, events: usize) -> Self {
-        self.sizing.ordered_batch_budget = events;
-        self
-    }
-
     pub(super) fn event_limit(&self, aggregate: AggregateHash) -> usize {
         match self.aggregates.get(&aggregate) {
             Some(entry) => self.sizing.event_limit(entry.demand, self.aggregates.len()),

@@ -32,8 +32,5 @@ impl IdRange {
 
 /// Like [`IdRange::union`], for ranges that may be empty.
 pub(super) fn union_of_optional(one: Option<IdRange>, other: Option<IdRange>) -> Option<IdRange> {
-    match (one, other) {
-        (Some(one), Some(other)) => Some(one.union(other)),
-        _ => one.or(other),
-    }
+    one.into_iter().chain(other).reduce(IdRange::union)
 }

@@ -6,7 +6,7 @@ fn reading(spill: &mut SpillTracker) -> Reload {
 
 #[test]
 fn aggregate_is_no_longer_spilled_once_all_its_events_are_reloaded() {
-    let mut spill = SpillTracker::new(Ordering::Aggregate, 1_000);
+    let mut spill = SpillTracker::new(Ordering::Aggregate, 1_000, 1_000);
     spill.add(1, 10);
     spill.add(1, 30);
     assert!(spill.begin_reload(|_, _| i64::MAX).is_none(), "no refill starts until the key is requested");
@@ -29,7 +29,7 @@ fn aggregate_is_no_longer_spilled_once_all_its_events_are_reloaded() {
 
 #[test]
 fn events_stay_spilled_if_their_reload_is_abandoned() {
-    let mut spill = SpillTracker::new(Ordering::Aggregate, 1_000);
+    let mut spill = SpillTracker::new(Ordering::Aggregate, 1_000, 1_000);
     spill.add(1, 10);
     spill.request_reload(1);
     let reload = reading(&mut spill);
@@ -41,7 +41,7 @@ fn events_stay_spilled_if_their_reload_is_abandoned() {
 fn delayed_event_spilled_during_a_refill_stays_spilled_until_it_is_due() {
     let now = Instant::now();
     let later = now + std::time::Duration::from_secs(1);
-    let mut spill = SpillTracker::new(Ordering::Aggregate, 1_000);
+    let mut spill = SpillTracker::new(Ordering::Aggregate, 1_000, 1_000);
     spill.add(1, 100);
     spill.request_reload(1);
     let reload = reading(&mut spill);
@@ -61,7 +61,7 @@ fn delayed_event_spilled_during_a_refill_stays_spilled_until_it_is_due() {
 fn postponed_refill_starts_at_the_earliest_of_its_deadlines_or_sooner_on_request() {
     let now = Instant::now();
     let later = |seconds| now + std::time::Duration::from_secs(seconds);
-    let mut spill = SpillTracker::new(Ordering::Aggregate, 1_000);
+    let mut spill = SpillTracker::new(Ordering::Aggregate, 1_000, 1_000);
     for key in [1, 2] {
         spill.add(key, 10);
         spill.postpone_reload(key, later(2));
@@ -78,7 +78,7 @@ fn postponed_refill_starts_at_the_earliest_of_its_deadlines_or_sooner_on_request
 fn spilled_aggregate_is_not_reloaded_while_its_first_event_is_delayed() {
     let now = Instant::now();
     let later = now + std::time::Duration::from_secs(1);
-    let mut spill = SpillTracker::new(Ordering::Aggregate, 1_000);
+    let mut spill = SpillTracker::new(Ordering::Aggregate, 1_000, 1_000);
     spill.add(1, 10);
     spill.add(1, 20);
     spill.request_reload(1);
@@ -96,7 +96,7 @@ fn spilled_aggregate_is_not_reloaded_while_its_first_event_is_delayed() {
 
 #[test]
 fn several_spilled_aggregates_are_reloaded_in_one_read() {
-    let mut spill = SpillTracker::new(Ordering::Aggregate, 1_000);
+    let mut spill = SpillTracker::new(Ordering::Aggregate, 1_000, 1_000);
     for key in 0..5 {
         spill.add(key, 100 + i64::try_from(key).unwrap());
         spill.request_reload(key);
@@ -109,7 +109,7 @@ fn several_spilled_aggregates_are_reloaded_in_one_read() {
 
 #[test]
 fn refills_of_an_aggregate_with_a_large_backlog_double_in_size_up_to_the_batch_size() {
-    let mut spill = SpillTracker::new(Ordering::Aggregate, 1_000);
+    let mut spill = SpillTracker::new(Ordering::Aggregate, 1_000, 1_000);
     (1..=1_000).for_each(|id| spill.add(1, id));
     assert_eq!(spill.unwanted(), Unwanted { keys: vec![1], above: 1 });
     let mut rooms = Vec::new();
@@ -136,7 +136,7 @@ fn refills_of_an_aggregate_with_a_large_backlog_double_in_size_up_to_the_batch_s
 fn delayed_aggregate_is_not_reloaded_before_its_deadline() {
     let now = Instant::now();
     let later = now + std::time::Duration::from_secs(1);
-    let mut spill = SpillTracker::new(Ordering::Aggregate, 1_000);
+    let mut spill = SpillTracker::new(Ordering::Aggregate, 1_000, 1_000);
     spill.add(1, 10);
     spill.postpone_reload(1, later);
     spill.request_reload(1);
@@ -149,7 +149,7 @@ fn delayed_aggregate_is_not_reloaded_before_its_deadline() {
 
 #[test]
 fn aggregate_published_in_ordered_batches_may_queue_five_batches_up_to_a_limit() {
-    let mut spill = SpillTracker::new(Ordering::Aggregate, 1_000).with_ordered_batch_budget(4_000);
+    let mut spill = SpillTracker::new(Ordering::Aggregate, 1_000, 4_000);
     spill.add(1, 1);
     spill.add(1, 1_000_000);
     let reload_after = |spill: &mut SpillTracker, run| {

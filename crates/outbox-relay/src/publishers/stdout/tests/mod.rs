@@ -232,7 +232,7 @@ async fn partial_write_of_several_events_confirms_only_complete_lines() {
         (usize::MAX, ["ok", "ok", "unavailable"], 3),
     ] {
         let out = Scripted::new(&[Ok(written), Err(io::ErrorKind::StorageFull)]);
-        let publisher = StdoutPublisher::chunked(out.clone(), 3 * line.len() - 1);
+        let publisher = StdoutPublisher::from_output(Output::new(Box::new(out.clone()), 3 * line.len() - 1));
         assert_eq!(kinds(publisher.publish(&[json("1"), json("2"), json("3")]).await, 3), expected);
         assert_eq!(kinds(publisher.publish(&[json("4")]).await, 1), ["ok"]);
         assert_eq!(out.text().lines().count(), lines, "after {written} bytes");
