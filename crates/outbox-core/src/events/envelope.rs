@@ -183,8 +183,8 @@ impl PartialEq for Envelope {
 pub enum BatchOrder {
     /// No event depends on another.
     Any,
-    /// An *ordered batch*. The broker must store a prefix of each aggregate's events: never a later one without all
-    /// earlier ones, whatever fails. If the publisher cannot ensure that for an event, it
+    /// The batch is ordered, and the broker must store a prefix of each aggregate's events: never a later one without
+    /// all earlier ones, whatever fails. If the publisher cannot ensure that for an event, it
     /// [defers](crate::PublishError::deferred) it.
     PerAggregate,
 }

@@ -1,6 +1,6 @@
 //! Wire timestamps: RFC 3339 in UTC with six fractional digits.
 //!
-//! PostgreSQL stores years from -4713 to 294276, but `jiff` stops at 9999. The Gregorian calendar repeats after an *era*
+//! PostgreSQL stores years from -4713 to 294276, but `jiff` stops at 9999. The Gregorian calendar repeats after an era
 //! of 400 years, so both directions move a time by whole eras, which changes only its year.
 
 use std::time::{SystemTime, UNIX_EPOCH};

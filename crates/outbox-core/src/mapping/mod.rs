@@ -11,9 +11,9 @@
 //!
 //! Three settings need more words than their fields have:
 //!
-//! - `id_scope`. Event IDs are UUIDs, so any other ID is hashed into one. The hash includes a namespace, the *scope*,
-//!   which keeps equal IDs of unrelated producers apart. By default the scope is the topic, or for a position the
-//!   broker's address. This setting replaces both.
+//! - `id_scope`. Event IDs are UUIDs, so any other ID is hashed into one. The hash includes a namespace, which keeps
+//!   equal IDs of unrelated producers apart. By default the namespace is the topic, or for a position the broker's
+//!   address. This setting replaces both.
 //! - `content_type`. By default, it is the message's content type, or else a guess from the payload. If a mapped one
 //!   is found, a JSON string that the `payload` path selects loses its quotes.
 //! - `always`. A stream processor may transform a relay's message and copy its headers. The result still looks like the

@@ -179,7 +179,7 @@ impl PublishError {
         self
     }
 
-    /// Only for a *fan-out*, a publisher that sends each event to several destinations. If exactly one of them has
+    /// Only for a fan-out, which sends each event to several destinations. If exactly one of them has
     /// failed, pass the event's topic there.
     ///
     /// This pauses nothing. It selects the events with which the relay compares an [ambiguous](Self::ambiguous)

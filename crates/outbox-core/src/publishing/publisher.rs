@@ -38,7 +38,7 @@ use crate::{BrokerObject, ConfigError, Envelope, ErrorKind, Provision, Provision
 /// as with HTTP 500, the publisher marks the error as [ambiguous](PublishError::ambiguous). It must not infer an outage
 /// from earlier responses. Likewise, [`check`](Self::check) tests the destination anew on each call.
 ///
-/// After an ambiguous failure, the event waits for a retry with its error. It uses an attempt only if its topic has
+/// After an ambiguous failure, the event waits with its error to be retried. It uses an attempt only if its topic has
 /// accepted another event since this one last failed, or if it has been failing for the route's `blame_after` (24 hours
 /// by default). Repeated `Unconfirmed` failures that name no topic follow the same rule, with the destination in place
 /// of the topic. An event that is already blocked needs no such evidence, and pauses nothing when it fails again.
@@ -200,7 +200,7 @@ pub async fn unsafe_settings<P: Publisher + ?Sized>(publisher: &P) -> Vec<String
 
 /// One outcome for each event of a batch, in the order of the batch.
 ///
-/// An unfilled slot counts as *unconfirmed*, so an omitted event is never treated as delivered.
+/// An unfilled slot counts as unconfirmed, so an omitted event is never treated as delivered.
 #[derive(Debug, Clone)]
 pub struct PublishReport {
     slots: Vec<Option<Outcome>>,
@@ -268,7 +268,7 @@ impl PublishReport {
         }
     }
 
-    /// Adds *splits*: the errors of requests whose events the publisher has sent again in smaller ones. No outcome
+    /// Adds the errors of requests whose events the publisher has sent again in smaller ones. No outcome
     /// shows such a failure, so the relay counts and logs it from here.
     #[doc(hidden)]
     #[must_use]
@@ -277,7 +277,7 @@ impl PublishReport {
         self
     }
 
-    /// Removes and returns the [splits](Self::with_splits).
+    /// Removes and returns the errors of [`with_splits`](Self::with_splits).
     #[doc(hidden)]
     pub fn take_splits(&mut self) -> Vec<PublishError> {
         std::mem::take(&mut self.splits)
@@ -411,14 +411,14 @@ pub enum CallMode {
     /// Like `Batches`, but a call has no fixed cost at the broker, such as a request or a disk flush. The relay splits
     /// its batches, so that it can prepare one half while the broker handles the other.
     PipelinedBatches,
-    /// A call may wait about a second for the broker's next sync to disk, however few events it has. The relay makes
-    /// *long calls* of up to half its window, and has a larger default window. The publisher must accept calls with
-    /// tens of thousands of events.
+    /// A call may wait about a second for the broker's next sync to disk, however few events it has. The relay puts up
+    /// to half its window into one call, and has a larger default window. The publisher must accept calls with tens of
+    /// thousands of events.
     LongBatches,
     /// Each call is a separate request, by default with one event, so a slow response delays no other event.
     Requests(RequestLimits),
-    /// Like `Requests`, but the destination is the application itself, and each topic is a *handler*: a function that
-    /// processes one event type. Each handler has dependencies of its own, so:
+    /// Like `Requests`, but the destination is the application itself, and each topic is the handler of one event type.
+    /// Each handler has dependencies of its own, so:
     /// - `Unavailable` with a topic pauses only that topic.
     /// - The probes of a paused topic start a second apart.
     /// - All slow topics together get only the requests of [one topic](RequestLimits::per_topic).

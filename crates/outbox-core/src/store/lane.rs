@@ -1,13 +1,11 @@
 //! The [`Lane`] trait, through which a relay reads the outbox, and its request and response types.
 //!
-//! A lane scans the outbox table in the order of row IDs, and its *cursor* is how far it has got. A transaction can
-//! commit after the cursor has passed its rows. These are *late commits*, and each read looks back to find them.
+//! A [`Lane`] moves a cursor through the outbox table in the order of row IDs. A transaction can
+//! commit after the cursor has passed its rows. Each read looks back to find such late commits.
 //!
-//! Terms:
-//! - The relay *holds* an event from the read that returns it until the relay tells the lane to forget it. The lane
-//!   does not return a held event again.
-//! - If its memory is full, the relay *drops* events from memory. Their rows stay in the table, and it later reloads
-//!   them by their ordering keys.
+//! A read does not return an event again until the relay says that it no longer holds it. If its buffer is full, the
+//! relay drops events from memory. Their rows stay in the table, and it later reloads them by
+//! their ordering keys.
 
 use std::fmt;
 use std::time::Duration;
@@ -18,8 +16,8 @@ use crate::{Buckets, Envelope, StoreError};
 
 /// A reader of the outbox, with its own cursor, for the buckets that one relay owns on one route.
 ///
-/// A lane starts from ID zero and is used sequentially by one task. It tracks the IDs that the relay holds; all others
-/// are *unknown*.
+/// A lane starts from ID zero and is used sequentially by one task. It tracks the IDs of the events that the relay
+/// holds.
 ///
 /// # Cancel safety
 /// If a read is dropped or fails, its events are read again. The request's `forget` and `dropped` lists still apply,

@@ -4,8 +4,8 @@
 //! `Lane` and publishes them. It then calls [`Store::settle`] for the confirmed events, and [`Store::write_back`] for
 //! the failed ones.
 //!
-//! Each change of a bucket's owner increases the bucket's *token*. A *fenced* write takes effect only if its token is
-//! still current, so a relay whose lease has expired cannot overwrite the next owner's changes.
+//! Each change of a bucket's owner increases the bucket's fencing token. A fenced write takes effect only if its token
+//! is still current, so a relay whose lease has expired cannot overwrite the next owner's changes.
 
 pub(crate) mod buckets;
 pub(crate) mod condition;
@@ -120,7 +120,7 @@ pub trait Store: fmt::Debug + Send + Sync + 'static {
     /// If the store keeps a history of published events, it must not delete an event without copying it there. Unfenced
     /// and idempotent: a missing event is not an error. `route` only selects the connections to use.
     ///
-    /// An event is *locked* if another session, such as an abandoned transaction, holds its row. The call waits only
+    /// Another session, such as an abandoned transaction, may have locked an event's row. The call waits only
     /// briefly for that. Retry the locked events after a backoff, with [`Confirmed::locked`] set.
     ///
     /// # Errors

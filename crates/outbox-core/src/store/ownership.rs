@@ -1,6 +1,6 @@
 //! Bucket leases and route membership.
 //!
-//! The relays that run a route are its *members*, and each publishes only the events of the buckets that it has leased.
+//! Each member of a route, which is a relay that runs it, publishes only the events of the buckets that it has leased.
 
 use std::collections::BTreeMap;
 use std::time::Duration;

@@ -1,12 +1,13 @@
 //! What a relay knows about the other relays, from the reports that they store with their leases.
 //!
-//! A relay that cannot deliver uses [`Peers`] to decide whether another relay would do better, and so whether to yield.
+//! A relay that cannot deliver uses [`Peers`] to decide whether another relay would do better, and so whether to give
+//! up its buckets.
 
 use crate::RouteReport;
 
-/// Whether other relays could deliver a route's events. A relay that cannot deliver yields its buckets to them.
+/// Whether other relays could deliver a route's events. A relay that cannot deliver leaves its buckets to them.
 ///
-/// A *peer* is another live relay with the same route configuration, that is, the same list of routes. One that
+/// The peers are the other live relays with the same route configuration, that is, the same list of routes. One that
 /// sends the route to another address counts as having a different configuration.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 #[non_exhaustive]

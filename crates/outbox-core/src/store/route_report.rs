@@ -1,6 +1,6 @@
 //! The details of a route that a relay stores with its lease, for operators and for the other relays.
 //!
-//! The other relays learn from the report that a relay cannot deliver, and whether it has yielded.
+//! The other relays learn from the report that a relay cannot deliver, and whether it has given up its buckets.
 
 use std::fmt;
 

@@ -1,8 +1,7 @@
 //! The messages that a subscriber returns: decoded events, and those that it could not decode.
 //!
-//! A consumer with a mapping takes an event's fields from the message as it arrived, and so asks its subscriber to
-//! *keep originals*. Every message then becomes an [`Undecodable`], which also carries the event if it could be
-//! decoded.
+//! A consumer with a mapping takes an event's fields from the message as it arrived, and so asks its subscriber to keep
+//! the originals. Every message then becomes an [`Undecodable`], which also carries the event if it could be decoded.
 
 use std::collections::BTreeMap;
 use std::fmt;

@@ -4,7 +4,7 @@
 //! messages, or that the broker has deleted unread ones.
 //!
 //! Terms:
-//! - A *partition* is one ordered sequence of messages: a Kafka partition, or a whole NATS or Redis stream.
+//! - A partition is one ordered sequence of messages: a Kafka partition, or a whole NATS or Redis stream.
 //! - A subscriber reports a [`Coverage`] with each batch. Its [`Span`]s say which ranges of positions the batch
 //!   accounts for, and its [`Deletion`]s which ranges the broker has deleted. For example, after the spans 1..5 and
 //!   8..9, the consumer knows that it has not seen 5..8.

@@ -17,7 +17,7 @@ use crate::{
 /// The size at which a [`Subscriber`] ends a batch. A consumer holds several copies of a batch while it stores it.
 pub const MAX_RECEIVE_BYTES: usize = 4 * 1024 * 1024;
 
-/// Receives events from one *subscription*, such as a RabbitMQ queue, a Kafka consumer group or what NATS calls a
+/// Receives events from one subscription, such as a RabbitMQ queue, a Kafka consumer group or what NATS calls a
 /// durable consumer. Several subscribers, in different processes, may share it.
 ///
 /// The caller alternates strictly: it receives a batch, stores it durably, and acknowledges it.
@@ -161,7 +161,7 @@ pub trait Subscriber: fmt::Debug + Send + 'static {
     fn keep_originals(&mut self) {}
 }
 
-/// The reason that messages cannot be received or acknowledged now. The caller waits and tries again.
+/// The reason that messages cannot be received or acknowledged now. The caller waits and retries.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 #[error("{0}")]
 pub struct SubscribeError(String);

@@ -14,7 +14,7 @@ pub const ANY_AGGREGATE: &str = "*";
 /// Stands for a name that a malformed captured row does not have.
 pub const INVALID_NAME: &str = "invalid";
 
-/// Whether the event's aggregate is only a placeholder. `is_malformed` is whether its row has a defect.
+/// Whether the event's aggregate is only a placeholder. `is_malformed` is whether its row has invalid values.
 #[must_use]
 pub fn has_unknown_aggregate(event: &Envelope, is_malformed: bool) -> bool {
     let is_undecodable = event.aggregate_type == UNDECODABLE && event.event_type == UNDECODABLE;

@@ -1,9 +1,9 @@
 //! CloudEvents 1.0 encoding: the attributes of an event, in binary and structured content modes.
 //!
-//! *Binary* mode sends the attributes as headers, and *structured* mode sends them in one JSON object with the payload.
+//! Binary mode sends the attributes as headers, and structured mode sends them in one JSON object with the payload.
 //!
-//! A *forwarded* event was itself received as another producer's CloudEvent. Its original attributes are stored as
-//! headers with the prefix `ce-`, and are sent in place of generated ones.
+//! The relay may forward an event that it received as another producer's CloudEvent. Its original attributes are stored
+//! as headers with the prefix `ce-`, and are sent in place of generated ones.
 //!
 //! <https://github.com/cloudevents/spec/blob/v1.0.2/cloudevents/spec.md>
 

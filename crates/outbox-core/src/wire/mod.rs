@@ -65,7 +65,7 @@ pub const NULL_BODY_HEADER: &str = "outbox-null-body";
 
 /// Marks an event that was received as another producer's CloudEvent, whose attributes are its `ce-` headers.
 ///
-/// The mark counts only if its value equals the event's ID. It therefore has no effect if the headers are copied to
+/// The header counts only if its value equals the event's ID. It therefore has no effect if the headers are copied to
 /// another event.
 pub const FORWARDED_HEADER: &str = "outbox-cloudevent";
 

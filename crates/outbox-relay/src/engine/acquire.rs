@@ -82,7 +82,7 @@ impl Acquirer<'_> {
                     self.reporter.replace_paused(is_paused);
                     self.stand_by(difference, &mut standby_log, &mut health_checks, sent_at);
                 }
-                // This relay has no lease that it could lose, so it simply tries again.
+                // This relay has no lease that it could lose, so it simply retries.
                 Ok(Acquisition::Lost) => {}
                 Err(error) => self.reporter.report_store_error(LEASE_CALL, &error),
             }

@@ -67,7 +67,7 @@ pub(super) enum ReadKind {
     Forward,
     /// Reads one new event, only to see whether the database has failed over.
     FailoverCheck,
-    /// Reads events again that the queue has dropped from memory.
+    /// Reads events again that the buffer has dropped from memory.
     Reload(Reload),
 }
 

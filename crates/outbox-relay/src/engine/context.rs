@@ -22,7 +22,7 @@ pub(super) struct Context<'a> {
     pub(super) reporter: &'a mut Reporter,
     /// The time of the current poll or response. Stages never read the clock.
     pub(super) now: Instant,
-    /// The stages' only source of random numbers, so that a seed reproduces a simulation.
+    /// The stages' only random number generator, so that a seed reproduces a simulation.
     pub(super) rng: fastrand::Rng,
     /// The events that wait to be published.
     pub(super) queue: Queue,
@@ -52,7 +52,7 @@ impl<'a> Context<'a> {
         }
     }
 
-    /// Recomputes the pipeline's quota from its load, and resizes the queue and the window if the quota has changed.
+    /// Recomputes the pipeline's quota from its load, and resizes the buffer and the window if the quota has changed.
     pub(super) fn update_quota(&mut self, has_backlog: bool) {
         let Self { config, quota, queue, window, .. } = self;
 
@@ -115,7 +115,7 @@ impl<'a> Context<'a> {
         );
     }
 
-    /// Returns an event to the queue, to be published again.
+    /// Returns an event to the buffer, to be published again.
     pub(super) fn requeue(&mut self, InFlight { event, permit }: InFlight) {
         self.window.release(permit);
         self.queue.put_back(event);

@@ -1,7 +1,7 @@
 //! An event in the relay's memory, with the state of its delivery.
 //!
-//! A failure that may be the event's own is stored in its *retry row* in the database, and the event then *waits* for a
-//! retry. An outage of its topic or destination is not stored.
+//! A failure that may be the event's own is stored in its row of the table `retries`, and the event then waits to be
+//! retried. An outage of its topic or destination is not stored.
 //!
 //! The retry row also counts the crashes of relays that were sending the event. A crash marker raises that count, and a
 //! relay that survives resets it.
@@ -202,7 +202,7 @@ impl Key {
 pub(super) struct LatestCall {
     /// The call's sequence number.
     pub(super) number: u64,
-    /// When the call started. The queue clears it when the event returns.
+    /// When the call started. The buffer clears it when the event returns.
     pub(super) started_at: Option<Instant>,
     /// Whether another event had succeeded since this one's last failure, by the time that the call started.
     pub(super) follows_success: bool,

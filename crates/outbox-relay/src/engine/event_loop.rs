@@ -104,7 +104,7 @@ impl<'a> EventLoop<'a> {
     /// Runs a command in a new task.
     fn start(&mut self, mut command: Command, now: Instant) {
         // A lease renewal also stores the route's condition and report. What the pipeline cannot tell, such as whether
-        // the wakeup source is listening, is filled in here.
+        // the wakeup is listening, is filled in here.
         if let Command::RenewLease { condition, report, .. } = &mut command {
             condition.listener_up = self.wakeups.is_listening();
             self.report_details.add_to(report, condition, now);
@@ -116,7 +116,7 @@ impl<'a> EventLoop<'a> {
         self.tasks.spawn(Arc::clone(self.executor).execute(command).in_current_span());
     }
 
-    /// The wakeup source and the idle tracker must know when a forward read starts.
+    /// The wakeup and the idle tracker must know when a forward read starts.
     fn on_forward_read_started(&mut self) {
         self.wakeups.on_read_started(self.pipeline.buckets());
         if let Some(tracker) = &mut self.idle_tracker {

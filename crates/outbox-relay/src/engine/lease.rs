@@ -155,7 +155,7 @@ impl Lease {
         self.paused = paused;
         self.report_pause(cx);
 
-        // During a pause, an operator may have deleted events that are still in the queue, and that must not be sent.
+        // During a pause, an operator may have deleted events that are still in the buffer, and that must not be sent.
         // The next pipeline reads the outbox afresh.
         if is_resumed { Break(Stop::ResumedAfterPause) } else { Continue(()) }
     }

@@ -1,7 +1,7 @@
 //! The delivery engine: one pipeline per route.
 //!
 //! Events flow [`fetch`] → [`queue`] → [`dispatch`] → [`completion`], for the buckets that [`lease`] holds. The stages
-//! share the queue. They do no I/O and never import each other.
+//! share the buffer. They do no I/O and never import each other.
 //!
 //! [`pipeline`] connects the stages and produces [`command`]s. [`route`] acquires the lease and drives the pipeline in
 //! an [`event_loop`], which runs those commands on the [`executor`].
@@ -10,10 +10,11 @@
 //!
 //! | Word | Meaning |
 //! |---|---|
+//! | Buffer | The events in memory that wait to be published, which [`queue`] holds |
 //! | Key | The unit of order: an aggregate, or a single event on an unordered route |
 //! | Spill, reload | To drop an event from memory for lack of space, and to read it again |
 //! | Stuck, active | A stuck key or row may have to wait for long. All others are active |
-//! | Waiting, blocked | A failed event waits for a retry. It is also blocked if it was rejected or has no attempts left |
+//! | Waiting, blocked | A failed event waits to be retried. It is blocked if it was rejected or has no attempts left |
 //! | Health check, probe | A health check tests the destination, and a probe tests a paused topic or a cause with one event |
 //! | Suspect, isolation | A suspect may break the connection or crash the relay. Isolation sends it alone |
 //! | Refuse, reject | The destination refuses a request, and the database rejects a statement |

@@ -1,15 +1,15 @@
 //! Acquires or releases buckets, until this relay has its fair share.
 //!
-//! Each renewal of the lease returns this relay's *standing*: how many buckets it should own, and how many are free.
+//! Each renewal of the lease returns how many buckets this relay should own, and how many are free.
 //! To release an excess bucket, the relay:
 //!
 //! 1. drops its queued events, and waits until none is in flight;
 //! 2. removes it from its own `Ownership`;
 //! 3. only then tells the store, and repeats that call until it succeeds.
 //!
-//! An acquisition that fails may have committed nevertheless. The store then lists this relay as the owner of *unknown*
-//! buckets, which no other relay can take. It counts them as free for this relay, which learns of them by acquiring
-//! whenever any bucket is free.
+//! An acquisition that fails may have committed nevertheless. The store then lists this relay as the owner of buckets
+//! that it does not know of, and that no other relay can take. The store counts them as free for this relay, which
+//! learns of them by acquiring whenever any bucket is free.
 //!
 //! The relay gives away the same share of its busy buckets as of its idle ones. It avoids those with an event that was
 //! already in flight at the previous renewal, because that publish may be hanging. A release carries fencing tokens, so
@@ -124,7 +124,7 @@ impl Rebalance {
         Command::ReleaseBuckets { released }
     }
 
-    /// Sets the excess buckets. The queue drops their events.
+    /// Sets the excess buckets. The buffer drops their events.
     pub(super) fn set_to_release(&mut self, cx: &mut Context<'_>, buckets: Buckets) {
         self.to_release = buckets;
         cx.queue.set_buckets_to_release(buckets);
@@ -164,14 +164,14 @@ fn choose_excess(cx: &Context<'_>, owned: Buckets, share: usize) -> Buckets {
         return Buckets::default();
     }
 
-    // An acknowledged event has left the queue, but still shows that its bucket is in use.
+    // An acknowledged event has left the buffer, but still shows that its bucket is in use.
     let keys = cx.queue.keys_by_bucket();
     let load = |bucket: u16| keys[usize::from(bucket)].max(cx.window.events_in_bucket(bucket).min(1));
 
     // Among equals, the highest go first. That keeps bucket 0, whose owner runs the jobs that only one relay runs.
     let mut buckets: Vec<u16> = owned.iter().collect();
-    buckets.sort_by_key(|&bucket| (cx.window.has_lingering_event(bucket), load(bucket), Reverse(bucket)));
-    let is_busy = |bucket: &u16| load(*bucket) > 0 && !cx.window.has_lingering_event(*bucket);
+    buckets.sort_by_key(|&bucket| (cx.window.has_long_running_event(bucket), load(bucket), Reverse(bucket)));
+    let is_busy = |bucket: &u16| load(*bucket) > 0 && !cx.window.has_long_running_event(*bucket);
     let busy: Vec<u16> = buckets.iter().copied().filter(is_busy).collect();
 
     // Half a bucket rounds down, because moving the only busy one would gain nothing. Even steps through the sorted

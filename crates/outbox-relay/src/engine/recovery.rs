@@ -2,8 +2,8 @@
 //!
 //! The store counts the consecutive crashes of each bucket's owners. This module makes two decisions from that count.
 //!
-//! **Which events to suspect.** From the second crash on, an event may be the cause. The new owner then *searches* for
-//! it, and *tests* one event at a time by publishing it alone. The cause was in flight during the crash, and the oldest
+//! **Which events to suspect.** From the second crash on, an event may be the cause. The new owner then searches for
+//! it, and tests one event at a time by publishing it alone. The cause was in flight during the crash, and the oldest
 //! events are sent first. The search therefore ends after as many events as can have been in flight: the window size,
 //! or fewer if the publisher limits its requests. If the search misses the cause, the next crash widens it.
 //!
@@ -38,7 +38,7 @@ pub(super) struct Recovery {
     /// How many events have passed their test, by handler. A route without handlers has one entry, with an empty name.
     tested: HashMap<String, usize>,
 
-    /// The inherited events that have not finished: for each row ID, its key in the queue.
+    /// The inherited events that have not finished: for each row ID, its key in the buffer.
     inherited: HashMap<i64, Key>,
     /// Every inherited event has been read.
     caught_up: bool,
@@ -145,7 +145,7 @@ impl Recovery {
         }
     }
 
-    /// Stops tracking events that the queue has dropped from memory for lack of room, except the last of each key. A
+    /// Stops tracking events that the buffer has dropped from memory for lack of room, except the last of each key. A
     /// key's events finish in order, so once that one finishes, so have the others.
     pub(super) fn record_spilled(&mut self, ids: &[i64]) {
         let mut last_by_key: HashMap<Key, i64> = HashMap::new();

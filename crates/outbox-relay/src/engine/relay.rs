@@ -63,7 +63,7 @@ impl Relay {
         self.health.clone()
     }
 
-    /// Sets the source of problems from outside the engine. They concern the whole relay, so only its first route
+    /// Sets what reports the problems from outside the engine. They concern the whole relay, so only its first route
     /// stores them, with each lease renewal.
     #[cfg(feature = "postgres")]
     pub(crate) fn report_problems(&mut self, source: Arc<dyn super::report::ProblemSource>) {
@@ -200,7 +200,7 @@ impl RelayBuilder {
         self
     }
 
-    /// Like [`publish`](Self::publish), for a route that uses a custom wake-up source instead of polling.
+    /// Like [`publish`](Self::publish), for a route that uses a custom [`Wakeup`] instead of polling.
     #[must_use]
     pub fn route_with_wakeup(
         mut self,

@@ -43,7 +43,7 @@ pub(super) struct Window {
     /// Counts the calls of [`begin_period`](Self::begin_period).
     period: u64,
     /// Those of `by_bucket` that were admitted in an earlier period.
-    lingering_by_bucket: [usize; Buckets::COUNT],
+    long_running_by_bucket: [usize; Buckets::COUNT],
 }
 
 impl Window {
@@ -58,7 +58,7 @@ impl Window {
             stuck: 0,
             by_bucket,
             period: 0,
-            lingering_by_bucket: by_bucket,
+            long_running_by_bucket: by_bucket,
         }
     }
 
@@ -107,14 +107,14 @@ impl Window {
         self.by_bucket[usize::from(bucket) % Buckets::COUNT]
     }
 
-    /// From now on, the events that are in flight count as *lingering*.
+    /// From now on, the events that are in flight count as long-running.
     pub(super) fn begin_period(&mut self) {
         self.period += 1;
-        self.lingering_by_bucket = self.by_bucket;
+        self.long_running_by_bucket = self.by_bucket;
     }
 
-    pub(super) fn has_lingering_event(&self, bucket: u16) -> bool {
-        self.lingering_by_bucket[usize::from(bucket) % Buckets::COUNT] > 0
+    pub(super) fn has_long_running_event(&self, bucket: u16) -> bool {
+        self.long_running_by_bucket[usize::from(bucket) % Buckets::COUNT] > 0
     }
 
     /// Gives an event a permit. The caller checks the limits.
@@ -135,7 +135,7 @@ impl Window {
         self.bytes -= permit.bytes;
         self.by_bucket[usize::from(permit.bucket) % Buckets::COUNT] -= 1;
         if permit.period < self.period {
-            self.lingering_by_bucket[usize::from(permit.bucket) % Buckets::COUNT] -= 1;
+            self.long_running_by_bucket[usize::from(permit.bucket) % Buckets::COUNT] -= 1;
         }
         if permit.is_stuck {
             self.stuck -= 1;
@@ -185,7 +185,7 @@ impl Permit {
     }
 }
 
-/// An event that has left the queue, with its permit.
+/// An event that has left the buffer, with its permit.
 #[derive(Debug)]
 #[must_use]
 pub(super) struct InFlight {

@@ -2,7 +2,7 @@
 //! each lease renewal.
 //!
 //! A fault is either an unreachable destination or a *refusal*, in which health checks pass but events fail, as with
-//! HTTP 401. A *substitute* is a relay that could deliver instead of this one.
+//! HTTP 401. Another relay that could deliver can substitute for this one.
 //!
 //! | Role | When | Next role |
 //! |---|---|---|
@@ -113,7 +113,7 @@ impl Yielding {
         self.update(own, &peers_of_standby(), owns_buckets, now);
     }
 
-    /// Whether this relay has made *progress* since the previous renewal. Normally any delivery is progress. While a
+    /// Whether this relay has made progress since the previous renewal. Normally any delivery is progress. While a
     /// handler is down, only its recovery is, so that the deliveries of other handlers do not hide its outage.
     fn has_made_progress(&self, own: &Health) -> bool {
         match &self.failed_handler {

@@ -1,6 +1,6 @@
 //! A text with placeholders. Unlike in a topic, values are not escaped.
 //!
-//! A *sample* is a text with the letter `a` in place of each placeholder. The relay's CLI checks samples, to warn
+//! The relay's CLI checks each text with the letter `a` in place of its placeholders, to warn
 //! about a template before any event is sent.
 
 use std::borrow::Cow;

@@ -1,6 +1,6 @@
 //! Decodes the JSON payload of a type with `#[derive(Event)]`, and explains a mismatch without quoting values.
 //!
-//! The code that `#[derive(Event)]` generates calls [`decode_json`]. For an enum, serde expects a *tag* that names the
+//! The code that `#[derive(Event)]` generates calls [`decode_json`]. For an enum, serde expects a tag that names the
 //! variant, as in `{"Placed": {"total": 5}}`. Other producers send only `{"total": 5}`, so a payload without a tag is
 //! decoded as the variant that the event's type selects.
 //!
@@ -20,14 +20,14 @@ use crate::wire::Unreadable;
 const MAX_FIELD_BYTES: usize = 64;
 
 /// Decodes JSON, and checks that the result has the expected `names`: an aggregate type and an event type. An enum with
-/// `#[serde(untagged)]` could yield another variant.
+/// `#[serde(untagged)]` could give another variant.
 ///
 /// For an enum, `variant` is serde's index of the variant that has these names. `names_of` returns the names of the
 /// decoded event. It returns `None` for a variant with `#[event(transparent)]`, which wraps another event type and has
 /// no names of its own.
 ///
 /// # Errors
-/// Fails if the payload does not fit the type, or yields an event with other names.
+/// Fails if the payload does not fit the type, or decodes as an event with other names.
 pub fn decode_json<E: DeserializeOwned>(
     names: TypeNames,
     variant: Option<u32>,

@@ -1,4 +1,4 @@
-//! Moves scheduled events into the `events` table when they are due (*promotes* them). One task serves all routes.
+//! Promotes scheduled events to the `events` table when they are due. One task serves all routes.
 //!
 //! The owner of the first route's first bucket does this every `poll_interval`, under an advisory lock. While a
 //! constraint or trigger refuses one event, others can be up to 5 s late.
@@ -20,7 +20,7 @@ use crate::telemetry::{OutageLog, RouteStatus};
 /// The default polling interval.
 pub(crate) const INTERVAL: Duration = Duration::from_secs(2);
 
-/// The shortest time between two polls, if a wakeup source triggers them.
+/// The shortest time between two polls, if a wakeup triggers them.
 const MIN_WOKEN_INTERVAL: Duration = Duration::from_millis(100);
 
 /// The minimum delay after an error, to avoid hammering a server that is starting or denies access.
@@ -52,7 +52,7 @@ pub(crate) struct Promoter {
     errors: u32,
     /// Whether the database has refused an event in this relay's last successful poll.
     has_refusal: Arc<AtomicBool>,
-    /// If set, each poll also waits for this source to wake it, unless more events are known to be due.
+    /// If set, each poll also waits for this wakeup, unless more events are known to be due.
     wakeup: Option<Box<dyn Wakeup>>,
 }
 

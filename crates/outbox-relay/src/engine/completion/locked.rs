@@ -1,4 +1,4 @@
-//! *Stuck* rows: those that cannot be deleted or updated for now, because another transaction has locked them or the
+//! Rows that cannot be deleted or updated for now, because another transaction has locked them or the
 //! database rejects their DELETE. They are retried in separate statements, so they do not delay the others.
 
 use std::time::Duration;
@@ -7,7 +7,7 @@ use tokio::time::Instant;
 
 const RETRY_INTERVAL: Duration = Duration::from_secs(1);
 
-/// A row that has been stuck for this long is *stale*: it is reported, and a shutdown or rebalance stops waiting for
+/// A row that has been stuck for this long is reported, and a shutdown or rebalance stops waiting for
 /// it. The row's event is then published again by the next owner.
 pub(super) const STALE_AFTER: Duration = Duration::from_secs(5);
 

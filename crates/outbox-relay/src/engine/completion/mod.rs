@@ -4,7 +4,8 @@
 //! `on_*` methods. An outcome is stored in one of two ways:
 //!
 //! - The [`Settler`] deletes an acknowledged event's row, and may copy it to a history table.
-//! - Any other outcome, such as a retry or a dead letter, is a *write-back*, whose result [`writer`] applies.
+//! - Any other outcome, such as a retry or a dead letter, is written back to the store, and [`writer`] applies the
+//!   result.
 //!
 //! The two use separate statements, because only write-backs need the lease: the store ignores them if another relay
 //! has taken over. Either can be stuck, and is then retried periodically.
@@ -168,7 +169,7 @@ impl Completion {
         self.settler.abandon(cx, buckets);
     }
 
-    /// Tells operators of the rows that have been stuck for long, which the route's status calls *locked events*.
+    /// Tells operators of the rows that have been stuck for long. The route's status counts them as locked events.
     fn report_locked_events(&self, cx: &mut Context<'_>) {
         let locked_events = self.settler.pending.stale_count(cx.now) + self.writes.stale_count(cx.now);
 

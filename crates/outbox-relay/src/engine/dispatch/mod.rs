@@ -4,7 +4,7 @@
 //! no I/O. It produces `Command`s, such as publish calls, for the executor to run, and `StoreAction`s for the
 //! completion stage to write to the database. Each `LeaseGrant` that it gets says whether the lease allows publishing.
 //!
-//! A failure can pause one topic, or open the *circuit breaker*, which stops all publishing until a health check of the
+//! A failure can pause one topic, or open the circuit breaker, which stops all publishing until a health check of the
 //! destination passes. Two kinds of event are isolated:
 //!
 //! - A *connection suspect* may be what breaks the connection. If it fails again, a health check shows whether the

@@ -1,7 +1,7 @@
 //! Sends batches of events, and holds what the dispatch stage knows about the destination and its calls.
 //!
-//! Nothing here does I/O. To *send* a batch is to queue a command for the executor, and to *store* something about an
-//! event is to queue an action for the completion stage.
+//! Nothing here does I/O. Sending a batch only adds a command for the executor, and storing something about an event
+//! only adds an action for the completion stage.
 //!
 //! Each call has a `Purpose`. Besides delivering events, it may probe paused topics or isolate a connection suspect.
 
@@ -176,7 +176,7 @@ impl<'a> Sender<'a> {
         self.store_actions.push((in_flight, action));
     }
 
-    /// Returns an event to the queue without using one of its attempts.
+    /// Returns an event to the buffer without using one of its attempts.
     ///
     /// If the event has a crash marker, the completion stage must clear that first, and requeues the event afterwards.
     pub(super) fn requeue(&mut self, cx: &mut Context<'_>, in_flight: InFlight) {

@@ -1,11 +1,11 @@
-//! The fetch stage: reads events from the store and adds them to the queue.
+//! The fetch stage: reads events from the store and adds them to the buffer.
 //!
 //! The pipeline calls [`Fetch::poll`] for the next command, and `on_read` or `on_swept` with its response. All commands
 //! use the route's one lane, so only one runs at a time. Each does one [`Job`]:
 //!
-//! - A *forward read* returns new events.
-//! - A reload brings back events that the queue has spilled.
-//! - A *failover check* is a forward read of one event. It fails if the database has been restarted or replaced.
+//! - A forward read returns new events.
+//! - A reload brings back events that the buffer has spilled.
+//! - A forward read of one event checks for a failover. It fails if the database has been restarted or replaced.
 //! - A page of the *sweep* looks for events that reads have missed. It is only a safeguard.
 //!
 //! The `grant` says which buckets this relay may read now.
@@ -52,7 +52,7 @@ pub(super) struct Fetch {
     schedule: ReadSchedule,
     sweep: Sweep,
     failover_check: FailoverCheck,
-    /// Decides whether the events of another read would fit into the queue.
+    /// Decides whether the events of another read would fit into the buffer.
     queue_space: QueueSpace,
     /// Chooses among the jobs that are due, so that none starves.
     turns: Turns,
@@ -71,7 +71,7 @@ impl Fetch {
         }
     }
 
-    /// The times at which to poll again: for the next forward read, to make space in the queue, and for the sweep.
+    /// The times at which to poll again: for the next forward read, to make space in the buffer, and for the sweep.
     pub(super) fn deadlines(&self) -> [Option<Instant>; 3] {
         [self.schedule.next_read(), self.queue_space.deadline(), Some(self.sweep.due())]
     }
@@ -123,7 +123,7 @@ impl Fetch {
         self.lane_buckets.record_acquired(buckets);
     }
 
-    /// Returns the next read or sweep command, if one is due. `can_publish` is false while the queue cannot drain,
+    /// Returns the next read or sweep command, if one is due. `can_publish` is false while the buffer cannot drain,
     /// such as during an outage of the destination.
     pub(super) fn poll(&mut self, cx: &mut Context<'_>, grant: LeaseGrant, can_publish: bool) -> Option<Command> {
         let lane = self.lane_slot.idle_lane_mut()?;
@@ -150,7 +150,7 @@ impl Fetch {
 
     /// Chooses the lane's next job, and records that it has had its turn.
     fn begin_next_job(&mut self, cx: &mut Context<'_>, can_publish: bool) -> Option<Job> {
-        // Any forward read may spill the events of more aggregates, and the queue can track only so many.
+        // Any forward read may spill the events of more aggregates, and the buffer can track only so many.
         let may_read_forward = !cx.queue.has_too_many_spilled_aggregates();
         if !may_read_forward {
             // Skip the failover check, which is a forward read, and let publishing go on unchecked. Otherwise each
@@ -186,7 +186,7 @@ impl Fetch {
             Job::Read(kind) => {
                 let request = match &kind {
                     ReadKind::Forward => request::forward_read(cx, self.schedule.size().events()),
-                    // The read only has to succeed, and the queue may have no space for more than one event.
+                    // The read only has to succeed, and the buffer may have no space for more than one event.
                     ReadKind::FailoverCheck => request::forward_read(cx, 1),
                     ReadKind::Reload(reload) => request::reload(cx, reload),
                 };
@@ -270,8 +270,9 @@ impl Fetch {
     fn enqueue_new_events(&mut self, cx: &mut Context<'_>, batch: ReadBatch) {
         let delivery_timer = Some(BatchTimer::begin(&cx.reporter.counters, cx.now));
 
-        // The lane has `passed_over` the aggregates whose events would only be spilled, so the queue must reload those.
-        // If it gains few `active` events, which are those that can be published soon, most of the read was spilled.
+        // The lane has `passed_over` the aggregates whose events would only be spilled, so the buffer must reload
+        // those. If it gains few `active` events, which are those that can be published soon, most of the read was
+        // spilled.
         let active_before = cx.queue.active().events;
         cx.queue.add_new_events(batch.events, &batch.passed_over, delivery_timer, cx.now);
         let active_after = cx.queue.active().events;
@@ -317,7 +318,7 @@ impl Fetch {
     }
 }
 
-/// Logs a read, and counts its *late* events: those that committed after the lane had passed their IDs, and that it
+/// Logs a read, and counts the events that committed after the lane had passed their IDs, and that it
 /// found by looking back.
 fn report_read(cx: &Context<'_>, batch: &ReadBatch) {
     LiveCounters::increment(&cx.reporter.counters.late_look_back, batch.late);

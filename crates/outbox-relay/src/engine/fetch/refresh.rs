@@ -1,8 +1,8 @@
 //! Compares waiting events with the store, to pick up retries, skips and deletions made by operators.
 //!
 //! One page of events is compared each second, which finds any change, even one made in SQL. If the events fill more
-//! than a page, the store's [operator mark](outbox_core::Store::operator_mark) is watched too. A new mark starts a
-//! *pass*, which compares all waiting events without a pause.
+//! than a page, the store's [operator mark](outbox_core::Store::operator_mark) is watched too. A new mark starts a pass
+//! over all waiting events, without a pause.
 
 use std::time::Duration;
 
@@ -77,7 +77,7 @@ impl Refresh {
         if is_due {
             LiveGauges::set(&cx.reporter.gauges.blocked, cx.queue.blocked_events());
 
-            // Use the shorter interval only if some event waits for a retry. Events of paused topics do not need it.
+            // Use the shorter interval only if some event waits to be retried. Events of paused topics do not need it.
             let is_small = (1..=SMALL_PAGE).contains(&cx.queue.waiting_count());
             self.due = cx.now + if is_small { cx.config.poll_interval.min(INTERVAL) } else { INTERVAL };
             waiting.extend(cx.queue.waiting_for_topics().take(if is_small { SMALL_PAGE } else { PAGE }));

@@ -16,14 +16,14 @@ pub(super) fn forward_read(cx: &mut Context<'_>, max_events: usize) -> ReadReque
     build(cx, ReadScope::Forward, max_events, max_bytes)
 }
 
-/// Asks for events that the queue has spilled.
+/// Asks for events that the buffer has spilled.
 pub(super) fn reload(cx: &mut Context<'_>, reload: &Reload) -> ReadRequest {
     let scope = ReadScope::Keys { keys: reload.aggregates.clone(), after: reload.after, through: reload.through };
     let max_bytes = cx.queue.max_reload_bytes();
     build(cx, scope, reload.max_events, max_bytes)
 }
 
-/// Moves the queue's record of the events that have left memory into a request, which must therefore be sent.
+/// Moves the buffer's record of the events that have left memory into a request, which must therefore be sent.
 fn build(cx: &mut Context<'_>, scope: ReadScope, max_events: usize, max_bytes: usize) -> ReadRequest {
     let spilled = cx.queue.take_newly_spilled();
     cx.recovery.record_spilled(&spilled);

@@ -12,7 +12,7 @@ pub(super) struct FetchSize {
 }
 
 impl FetchSize {
-    /// Limits a read to half the queue, because the events of a larger read would be spilled.
+    /// Limits a read to half the buffer, because the events of a larger read would be spilled.
     pub(super) fn new(batch: usize, queue: usize) -> Self {
         let max = (MAX_BATCHES * batch).min(queue / 2).max(batch);
         Self { batch, max, events: batch }

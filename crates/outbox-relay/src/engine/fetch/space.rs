@@ -1,6 +1,6 @@
-//! Decides whether the queue has space for another read, and makes space if slow aggregates block reads for too long.
+//! Decides whether the buffer has space for another read, and makes space if slow aggregates block reads for too long.
 //!
-//! Only the queue's active events count. An event that does not fit is spilled. A route with long calls has space for
+//! Only the buffer's active events count. An event that does not fit is spilled. A route with long calls has space for
 //! one such call in addition, so that it reads the next while it waits for the broker.
 
 use tokio::time::Instant;
@@ -10,12 +10,12 @@ use super::stall::Stall;
 use crate::config::LONG_CALL;
 use crate::engine::context::Context;
 
-/// What the fetch stage knows about the space in the queue.
+/// What the fetch stage knows about the space in the buffer.
 #[derive(Debug, Default)]
 pub(super) struct QueueSpace {
-    /// Whether the next forward read is expected to add few events to the queue, because most will be spilled.
+    /// Whether the next forward read is expected to add few events to the buffer, because most will be spilled.
     expects_spilling: bool,
-    /// Set only while events can be published, but the queue has no space for another read.
+    /// Set only while events can be published, but the buffer has no space for another read.
     stall: Option<Stall>,
     /// Whether too many aggregates were spilled at the last poll, so that this is logged only once.
     had_too_many_spilled: bool,
@@ -27,7 +27,7 @@ impl QueueSpace {
         self.stall.map(Stall::deadline)
     }
 
-    /// Logs when the queue reaches its limit on spilled aggregates, which stops the reads of new events.
+    /// Logs when the buffer reaches its limit on spilled aggregates, which stops the reads of new events.
     pub(super) fn log_if_too_many_spilled(&mut self, cx: &Context<'_>) {
         let has_too_many = cx.queue.has_too_many_spilled_aggregates();
         if has_too_many && !self.had_too_many_spilled {
@@ -54,7 +54,7 @@ impl QueueSpace {
 
         // While nothing can be published, spilling would not help any aggregate.
         if can_publish && !fits_whole_read(cx, size) {
-            // A long call keeps the queue from draining, which says nothing about its aggregates.
+            // A long call keeps the buffer from draining, which says nothing about its aggregates.
             let since = if cx.config.has_long_calls { cx.now + LONG_CALL } else { cx.now };
             self.stall.get_or_insert(Stall::new(cx.queue.active().events, since));
         } else {
@@ -62,7 +62,7 @@ impl QueueSpace {
         }
     }
 
-    /// Which reads of this size the queue has space for.
+    /// Which reads of this size the buffer has space for.
     pub(super) fn space_for(&self, cx: &Context<'_>, size: &FetchSize) -> Space {
         if fits_whole_read(cx, size) {
             Space::ForWholeRead
@@ -87,7 +87,7 @@ impl QueueSpace {
     }
 }
 
-/// Which reads the queue has space for.
+/// Which reads the buffer has space for.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Space {
     ForWholeRead,

@@ -11,7 +11,7 @@ const LIMIT: Duration = Duration::from_secs(1);
 const FIRST_LOOK: Duration = Duration::from_millis(200);
 const MIN_PROGRESS_DIVISOR: usize = 20;
 
-/// A period in which the queue is too full to read.
+/// A period in which the buffer is too full to read.
 #[derive(Debug, Clone, Copy)]
 pub(super) struct Stall {
     since: Instant,
@@ -29,7 +29,7 @@ impl Stall {
         self.since + wait
     }
 
-    /// Whether to stop waiting for the queue to drain, now that it holds `queued` events.
+    /// Whether to stop waiting for the buffer to drain, now that it holds `queued` events.
     pub(super) fn must_spill(&mut self, queued: usize, now: Instant) -> bool {
         if now < self.deadline() {
             return false;

@@ -78,7 +78,7 @@ impl Sweep {
     }
 }
 
-/// Handles an event that the sweep has found, and that is not in memory. Unless the queue has spilled it, reads have
+/// Handles an event that the sweep has found, and that is not in memory. Unless the buffer has spilled it, reads have
 /// missed it. Returns whether they have.
 pub(super) fn reload_if_missed(cx: &mut Context<'_>, id: i64, aggregate: AggregateHash) -> bool {
     if cx.queue.is_spilled(aggregate, id) {

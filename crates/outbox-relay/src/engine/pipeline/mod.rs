@@ -3,14 +3,14 @@
 //! | Stage | Job |
 //! |---|---|
 //! | `Lease` | Holds this relay's buckets, and says what the other stages may do |
-//! | `Fetch`, `Refresh` | Read events into the queue, and notice operators' changes to those that wait |
+//! | `Fetch`, `Refresh` | Read events into the buffer, and notice operators' changes to those that wait |
 //! | `Dispatch` | Publishes queued events, and decides what each outcome means |
 //! | `Completion` | Stores the outcomes: settles acknowledged events, and writes failures back |
 //!
-//! The stages share a `Context`, which holds the time, the queue, the window and the store's backoff.
+//! The stages share a `Context`, which holds the time, the buffer, the window and the store's backoff.
 //!
 //! A pipeline that must stop, for example to yield, starts no new work and waits for the calls in flight. During
-//! a shutdown, it meanwhile *hands over* the buckets that have no event in flight to the other relays.
+//! a shutdown, it meanwhile hands over the buckets that have no event in flight to the other relays.
 //!
 //! Dispatch publishes a crash suspect only after completion has stored its crash marker.
 
@@ -156,7 +156,7 @@ impl<'a> Pipeline<'a> {
 
         commands.extend(self.lease.poll_crash_reset(&mut self.cx));
 
-        // Reads come last, because they depend on the space that dispatch has left in the queue.
+        // Reads come last, because they depend on the space that dispatch has left in the buffer.
         self.poll_reads(grant, commands);
     }
 

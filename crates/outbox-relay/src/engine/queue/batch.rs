@@ -1,9 +1,9 @@
-//! Takes the events of one publish call from the queue.
+//! Takes the events of one publish call from the buffer.
 //!
-//! A batch takes one *run* from each of several keys: the head, and some of its successors if the publisher can keep
-//! them in order.
+//! A batch takes a run of consecutive events from each of several keys: the head, and some of its successors if the
+//! publisher can keep them in order.
 //!
-//! A key may have more events than fit in memory. What a batch takes is therefore reported to the queue's `Memory`,
+//! A key may have more events than fit in memory. What a batch takes is therefore reported to the buffer's `Memory`,
 //! which reloads the next events in time.
 
 use super::keys::QueuedEvents;
@@ -128,7 +128,7 @@ impl Batch {
         run
     }
 
-    /// Moves the events of a run from the queue to the batch.
+    /// Moves the events of a run from the buffer to the batch.
     pub(super) fn add(&mut self, scheduler: &mut Scheduler<'_>, run: Run) {
         scheduler.keys.take_events(run.key, run.events, &mut self.events);
         self.key_count += 1;

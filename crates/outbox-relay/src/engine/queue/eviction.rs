@@ -5,7 +5,7 @@
 //! While the stuck keys exceed their budget, they are evicted. They are reloaded from the store at a deadline, or as
 //! soon as the wait ends. Spilled IDs are kept by aggregate, so a key is reloaded by reloading its aggregate.
 //!
-//! Each slow topic keeps a *reserve* of keys in memory, so that its next requests need not wait for a reload. As those
+//! Each slow topic keeps some keys in reserve in memory, so that its next requests need not wait for a reload. As those
 //! keys are used up, evicted keys are reloaded to replace them.
 
 use std::collections::{BTreeMap, BTreeSet, HashMap};
@@ -25,7 +25,7 @@ use crate::engine::event::{AggregateHash, Event, Key};
 /// An evicted key is reloaded after at most this long, to pick up changes made by operators.
 const MAX_RELOAD_DELAY: Duration = Duration::from_secs(60);
 
-/// Like [`MAX_RELOAD_DELAY`], for a key that waits for a retry. It is only a fallback, because `Retries` reloads it.
+/// Like [`MAX_RELOAD_DELAY`], for a key that waits to be retried. It is only a fallback, because `Retries` reloads it.
 const MAX_FAILED_RELOAD_DELAY: Duration = Duration::from_secs(600);
 
 /// The smallest reserve. It is enough for a handler that gets one event per request.

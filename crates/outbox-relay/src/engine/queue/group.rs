@@ -1,4 +1,4 @@
-//! Takes a group from the queue: the heads of several keys, each with some of its successors, to be sent as one
+//! Takes a group from the buffer: the heads of several keys, each with some of its successors, to be sent as one
 //! request.
 
 use std::sync::Arc;
@@ -15,7 +15,7 @@ use crate::engine::event::{BoxedEvent, Event};
 pub(in crate::engine) struct Group<'a> {
     /// The topic of the group's first event, against whose concurrency limit the request counts.
     pub(in crate::engine) topic: &'a Arc<str>,
-    /// Whether the consumer's handler is a *batch handler*, which gets the whole group in one call. Other handlers are
+    /// Whether the consumer's handler takes batches, and so gets the whole group in one call. Other handlers are
     /// called for each event.
     pub(in crate::engine) is_for_batch_handler: bool,
 }
@@ -37,7 +37,7 @@ pub(super) fn take(
     let mut batch = if group.is_for_batch_handler { Batch::for_batch_handler(limits) } else { Batch::new(limits) };
 
     // The search offers the keys that are ready or wait for the group's topic. It gives up after too many skips without
-    // a join, and the skipped keys keep their places in the queue.
+    // a join, and the skipped keys keep their places in the buffer.
     let mut search = GroupSearch::new(group.topic);
     while !batch.is_full() {
         let Some(key) = search.pop_next_key(scheduler, &wait_reason) else { break };

@@ -1,4 +1,4 @@
-//! Adds the events of one read to the queue.
+//! Adds the events of one read to the buffer.
 //!
 //! If its key may not hold another, an event is spilled instead. On an ordered route, so is every event that would
 //! overtake a spilled one of its aggregate.
@@ -15,7 +15,7 @@ use crate::Ordering;
 use crate::engine::event::{AggregateHash, Event, Key};
 use crate::telemetry::BatchTimer;
 
-/// The queue, borrowed to add the events of one read.
+/// The buffer, borrowed to add the events of one read.
 pub(super) struct Intake<'q> {
     scheduler: Scheduler<'q>,
     /// Measures how long the events of this read take to deliver.

@@ -1,4 +1,4 @@
-//! The queue's data structure: the events and the [`State`] of each key, and a list of the keys in each state.
+//! The buffer's data structure: the events and the [`State`] of each key, and a list of the keys in each state.
 //!
 //! The caller decides a key's state, and this module decides its place in that state's list. A key that has left a
 //! state may remain in the list, and is skipped when its turn comes.

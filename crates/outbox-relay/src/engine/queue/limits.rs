@@ -1,4 +1,4 @@
-//! The queue's memory limits: how many events one key may hold, and how many all stuck keys may hold together.
+//! The buffer's memory limits: how many events one key may hold, and how many all stuck keys may hold together.
 //!
 //! An event that exceeds a limit is spilled. No key may hold more than `max_key_bytes`. The first row that applies
 //! gives its limit on events:

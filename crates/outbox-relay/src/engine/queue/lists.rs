@@ -1,4 +1,4 @@
-//! For each [`State`], the list of the queue's keys that wait in it, in the order in which they get their turn.
+//! For each [`State`], the list of the buffer's keys that wait in it, in the order in which they get their turn.
 //!
 //! A key that changes its state is not removed from its old list. The caller must therefore check that a key which it
 //! gets from a list is still in that state.
@@ -50,15 +50,15 @@ impl StateLists {
         if head.has_failed() {
             list.failed.push_back(head.key);
         } else {
-            list.untried.insert((head.id(), head.key));
+            list.fresh.insert((head.id(), head.key));
         }
     }
 
     /// Takes the key that a paused topic needs least. It keeps one that has failed, and one that has not.
     pub(super) fn pop_spare_of_paused_topic(&mut self, topic: &str) -> Option<Key> {
         let list = self.topic_paused.get_mut(topic)?;
-        if list.untried.len() > 1 {
-            list.untried.pop_first().map(|(_, key)| key)
+        if list.fresh.len() > 1 {
+            list.fresh.pop_first().map(|(_, key)| key)
         } else if list.failed.len() > 1 {
             list.failed.pop_back()
         } else {
@@ -92,7 +92,7 @@ impl StateLists {
             State::Ready => self.ready.pop_front(),
             State::TopicPaused(topic) => {
                 let list = self.topic_paused.get_mut(topic)?;
-                let key = list.untried.pop_last().map(|(_, key)| key).or_else(|| list.failed.pop_front());
+                let key = list.fresh.pop_last().map(|(_, key)| key).or_else(|| list.failed.pop_front());
                 if key.is_none() {
                     self.topic_paused.remove(topic);
                 }
@@ -119,7 +119,7 @@ impl StateLists {
         }
     }
 
-    /// Removes a key that has left the queue from the list of a slow topic, if it is at one of the ends.
+    /// Removes a key that has left the buffer from the list of a slow topic, if it is at one of the ends.
     ///
     /// `Evictor` drops such a topic's keys until only a few are left, and counts them with [`len`](Self::len). That
     /// should not include the dropped ones. A key is usually dropped just after it was added, so the ends are enough.
@@ -157,8 +157,8 @@ impl StateLists {
     /// The first `count` keys that wait for each paused topic.
     pub(super) fn first_of_paused_topics(&self, count: usize) -> impl Iterator<Item = Key> {
         self.topic_paused.values().flat_map(move |list| {
-            let untried = list.untried.iter().rev().map(|(_, key)| *key);
-            list.failed.iter().copied().take(count).chain(untried.take(count))
+            let fresh = list.fresh.iter().rev().map(|(_, key)| *key);
+            list.failed.iter().copied().take(count).chain(fresh.take(count))
         })
     }
 }
@@ -168,13 +168,13 @@ impl StateLists {
 #[derive(Debug, Default)]
 struct PausedList {
     /// By the row ID of the head.
-    untried: BTreeSet<(i64, Key)>,
+    fresh: BTreeSet<(i64, Key)>,
     failed: List,
 }
 
 impl PausedList {
     fn len(&self) -> usize {
-        self.untried.len() + self.failed.len()
+        self.fresh.len() + self.failed.len()
     }
 }
 

@@ -13,7 +13,7 @@ use super::spill::{BASE_EVENT_LIMIT, Reload, SpillTracker};
 use crate::engine::event::{AggregateHash, Key};
 use crate::{Ordering, RouteConfig};
 
-/// The queue's memory limits, and what is remembered of the events that did not fit.
+/// The buffer's memory limits, and what is remembered of the events that did not fit.
 #[derive(Debug)]
 pub(super) struct Memory {
     /// Decides whether a key may queue another event, and whether it is running out of them.
@@ -29,7 +29,7 @@ pub(super) struct Memory {
 impl Memory {
     pub(super) fn new(config: &RouteConfig) -> Self {
         // Aggregates that are published in ordered batches get higher limits than the others, but together they may
-        // fill only half of the queue.
+        // fill only half of the buffer.
         let ordered_batch_budget = config.queue_events / 2;
 
         Self {
@@ -71,7 +71,7 @@ impl Memory {
         self.spilled.lower_to_base_limit(aggregate);
     }
 
-    /// Spills the events that keys have read far ahead. Otherwise a few slow keys could fill the queue, and block all
+    /// Spills the events that keys have read far ahead. Otherwise a few slow keys could fill the buffer, and block all
     /// reads. Each key keeps only as many events as a reload would give it.
     pub(super) fn spill_read_ahead(&mut self, keys: &mut Keys) {
         self.spilled.forget_ordered_batches();

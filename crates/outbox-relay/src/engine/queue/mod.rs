@@ -1,10 +1,11 @@
-//! Holds the events that have been read, and decides which may be published next.
+//! The buffer, which configuration keys and metrics call the queue. It holds the events that have been read, and
+//! decides which may be published next.
 //!
 //! The fetch stage adds events, the dispatch stage takes them, and each taken event is in flight until it either
 //! finishes or is put back. Events are kept by key. A key with events in flight hands out no others, which is what
 //! keeps them in order.
 //!
-//! A key's first queued event is its *head*, and the key's [`State`] says what that head waits for.
+//! A key's [`State`] says what the head of its events waits for.
 //!
 //! | State               | The head waits                                         | Stuck | Ended by                  |
 //! |---------------------|--------------------------------------------------------|-------|---------------------------|
@@ -21,7 +22,7 @@
 //! To *wake* a key is to end its wait and decide its state afresh. It usually becomes `Ready`.
 //!
 //! An event that does not fit in memory is spilled, and only its ID is kept. If too many keys are stuck, some are
-//! *evicted*, which spills all their events.
+//! evicted, which spills all their events.
 //!
 //! [`Queue`] is all that the stages see, and leaves the decisions to the submodules. Start with `keys` for the data,
 //! `scheduler` for changes of state, `batch` for what is taken, and `memory` and `eviction` for what is spilled.
@@ -106,7 +107,7 @@ impl Queue {
         }
     }
 
-    /// Borrows the parts of the queue that are needed to change the state of keys.
+    /// Borrows the parts of the buffer that are needed to change the state of keys.
     fn scheduler(&mut self, now: Instant) -> Scheduler<'_> {
         Scheduler {
             config: &self.config,
@@ -211,7 +212,7 @@ impl Queue {
     }
 
     /// Spills each key's events beyond the number that a reload would give it, so that a few keys with long backlogs
-    /// cannot fill the queue and block reads.
+    /// cannot fill the buffer and block reads.
     pub(super) fn spill_read_ahead(&mut self) {
         self.memory.spill_read_ahead(&mut self.keys);
     }
@@ -337,7 +338,7 @@ impl Queue {
 
 /// Returning the events that were taken.
 impl Queue {
-    /// Records that an event has left the queue for good.
+    /// Records that an event has left the buffer for good.
     pub(super) fn finish(&mut self, event: &Event) {
         self.retries.record_finished(event);
         self.leave_flight(event.key);
@@ -516,7 +517,8 @@ impl Queue {
 }
 
 /// Events that leave memory. The store's cursor tracks each event that it has returned, so as not to return it twice.
-/// Each read therefore tells the cursor which events were spilled since the last read, and which it can *forget*.
+/// Each read therefore tells the cursor which events were spilled since the last read, and which it need no longer
+/// track.
 impl Queue {
     /// Has the cursor forget an event that was deleted, or whose bucket is being released.
     pub(super) fn forget(&mut self, id: i64) {

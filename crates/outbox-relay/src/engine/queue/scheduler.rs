@@ -1,6 +1,6 @@
-//! Moves the queue's keys from one [`State`] to the next.
+//! Moves the buffer's keys from one [`State`] to the next.
 //!
-//! A key waits for its turn in its state's list. *Popping* a key takes it off the list, but does not change its state.
+//! A key waits for its turn in its state's list. Popping a key takes it off the list, but does not change its state.
 //! Whoever pops a key must therefore take its events or put it on a list again.
 //!
 //! Memory follows the state. A stuck key has events spilled, and may be evicted. Any other key has its spilled events
@@ -19,7 +19,7 @@ use super::state::State;
 use crate::RouteConfig;
 use crate::engine::event::{Event, Key};
 
-/// The parts of the queue that a change of state involves, borrowed for one operation.
+/// The parts of the buffer that a change of state involves, borrowed for one operation.
 pub(super) struct Scheduler<'q> {
     pub(super) config: &'q RouteConfig,
     pub(super) keys: &'q mut Keys,

@@ -1,12 +1,12 @@
 //! The order in which a group looks for keys that may join it.
 //!
-//! The queue keeps a list of the keys in each state. The search pops keys from these lists, in this order:
+//! The buffer keeps a list of the keys in each state. The search pops keys from these lists, in this order:
 //!
 //! 1. The ready keys, but only for the group's first key.
 //! 2. The keys that wait because the group's topic is slow or busy, since they have waited longest.
 //! 3. The other ready keys.
 //!
-//! A key that may not join the group is *skipped*, and returns to its old place when the search ends.
+//! A key that may not join the group is skipped, and returns to its old place when the search ends.
 
 use std::sync::Arc;
 

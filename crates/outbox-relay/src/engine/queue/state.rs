@@ -62,7 +62,7 @@ impl State {
             return Self::Delayed(due);
         }
 
-        // A key that waits for its topic goes on waiting until the queue wakes it.
+        // A key that waits for its topic goes on waiting until the buffer wakes it.
         if matches!(self, Self::TopicPaused(_) | Self::TopicBusy(_) | Self::TopicSlow(_)) {
             return self.clone();
         }

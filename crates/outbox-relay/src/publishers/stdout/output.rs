@@ -1,7 +1,7 @@
 //! Writes the `stdout` publisher's lines on a blocking thread, and tells the async caller how far it has come.
 //!
-//! The caller can stop waiting at any time, and must then know the fate of each line. A line is *begun* once any of it
-//! may have reached the output, and *flushed* once all of it has. Lines are written in *chunks* of whole lines.
+//! The caller can stop waiting at any time, and must then know the fate of each line. It learns which lines may have
+//! begun to reach the output, and which have been flushed. Each write has only whole lines.
 
 use std::io::{self, Read, Seek, SeekFrom, Write};
 use std::sync::Arc;

@@ -37,7 +37,7 @@ pub(super) struct SettleQueue {
     delete_limit: Bisect,
 
     /// Where the events of the running statement came from, if there is one.
-    in_flight: Option<Source>,
+    in_flight: Option<Origin>,
     /// Whether `to_bisect` had the last turn, rather than `waiting`.
     bisected_last: bool,
 }
@@ -60,7 +60,7 @@ impl SettleQueue {
 
     /// Whether every event has been deleted, apart from any whose rows are stuck.
     pub(super) fn is_drained_except_stuck(&self) -> bool {
-        let are_others_in_flight = self.in_flight.is_some_and(|source| source != Source::Stuck);
+        let are_others_in_flight = self.in_flight.is_some_and(|origin| origin != Origin::Stuck);
         self.waiting.is_empty() && self.to_bisect.is_empty() && !are_others_in_flight
     }
 
@@ -90,15 +90,15 @@ impl SettleQueue {
             return None;
         }
 
-        let (source, events) = self.take_next(now)?;
-        self.in_flight = Some(source);
+        let (origin, events) = self.take_next(now)?;
+        self.in_flight = Some(origin);
         Some(events)
     }
 
     /// Takes a statement's events from the first list that has any to offer.
-    fn take_next(&mut self, now: Instant) -> Option<(Source, Vec<Acked>)> {
+    fn take_next(&mut self, now: Instant) -> Option<(Origin, Vec<Acked>)> {
         if let Some(events) = self.stuck.take_due(self.delete_limit.size(), now) {
-            return Some((Source::Stuck, events));
+            return Some((Origin::Stuck, events));
         }
 
         // `to_bisect` alternates with `waiting`, so that neither starves.
@@ -107,21 +107,21 @@ impl SettleQueue {
         self.bisected_last = is_bisect_turn;
         if is_bisect_turn {
             let count = self.to_bisect.len().min(self.delete_limit.size());
-            return Some((Source::ToBisect, self.to_bisect.drain(..count).collect()));
+            return Some((Origin::ToBisect, self.to_bisect.drain(..count).collect()));
         }
 
         if self.waiting.is_empty() {
             return None;
         }
         let count = self.waiting.len().min(MAX_SETTLE);
-        Some((Source::Waiting, self.waiting.drain(..count).collect()))
+        Some((Origin::Waiting, self.waiting.drain(..count).collect()))
     }
 
     /// Records that the running statement committed. The caller passes the events that it left in place to
     /// [`mark_stuck`](Self::mark_stuck).
     pub(super) fn on_deleted(&mut self) {
-        let source = self.in_flight.take();
-        if matches!(source, Some(Source::Stuck | Source::ToBisect)) {
+        let origin = self.in_flight.take();
+        if matches!(origin, Some(Origin::Stuck | Origin::ToBisect)) {
             self.delete_limit.succeeded();
         }
     }
@@ -141,8 +141,8 @@ impl SettleQueue {
     pub(super) fn on_outage(&mut self, events: Vec<Acked>) {
         // Stuck rows stay stuck. All other events start afresh, even those that were being bisected. If that problem
         // remains, the next statement finds it again.
-        let source = self.in_flight.take();
-        if source == Some(Source::Stuck) {
+        let origin = self.in_flight.take();
+        if origin == Some(Origin::Stuck) {
             self.stuck.put_back(events);
         } else {
             for event in events.into_iter().rev() {
@@ -157,14 +157,14 @@ impl SettleQueue {
     /// offending event. It is returned, because the caller must log it and mark its permit as stuck before
     /// passing it to [`mark_stuck`](Self::mark_stuck).
     pub(super) fn on_delete_rejected(&mut self, mut events: Vec<Acked>) -> Option<Acked> {
-        let source = self.in_flight.take();
+        let origin = self.in_flight.take();
         self.delete_limit.failed(events.len());
 
         if events.len() == 1 {
             return events.pop();
         }
 
-        if source == Some(Source::Stuck) {
+        if origin == Some(Origin::Stuck) {
             self.stuck.put_back(events);
         } else {
             self.to_bisect.extend(events);
@@ -175,7 +175,7 @@ impl SettleQueue {
 
 /// The list that the events of a DELETE come from.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-enum Source {
+enum Origin {
     Stuck,
     ToBisect,
     Waiting,

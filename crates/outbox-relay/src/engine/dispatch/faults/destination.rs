@@ -6,8 +6,8 @@
 //!   half-open while a health check is in flight.
 //! - Do operators see an outage? That can outlast the open breaker, because a check proves less than an acknowledged
 //!   event.
-//! - Has this relay a *fault*, so that another should take over? It has if a check is overdue, or if there is an outage
-//!   that one bad event cannot explain.
+//! - Should another relay take over, because this one has a fault? It has one if a check is overdue, or if there is an
+//!   outage that one bad event cannot explain.
 //!
 //! | What happens | Breaker | Outage | Fault |
 //! |---|---|---|---|

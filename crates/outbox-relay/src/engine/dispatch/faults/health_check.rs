@@ -1,4 +1,4 @@
-//! Tracks the destination's health check in flight, and decides when it is *overdue*.
+//! Tracks the destination's health check in flight, and decides when it is overdue.
 //!
 //! An overdue check counts as failed. The relay does not wait for its error, because an address that drops packets
 //! gives none until a timeout.

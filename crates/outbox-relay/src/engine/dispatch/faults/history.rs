@@ -20,7 +20,7 @@ use crate::engine::shared::SharedRoute;
 /// Failures that a bad event could cause count against the relay once this many events have had one.
 const FAILING_EVENTS: usize = 3;
 
-/// What this relay has delivered, its *streak* of failures since the last acknowledgement, and its handler outages.
+/// What this relay has delivered, its consecutive failures since the last acknowledgement, and its handler outages.
 #[derive(Debug, Default)]
 pub(crate) struct DeliveryHistory {
     /// The topic of the latest acknowledgement. All outboxes of the route share it.

@@ -1,4 +1,4 @@
-//! Decides when an *outage* of the destination begins and ends, as operators see it in the status and the log.
+//! Decides when an outage of the destination begins and ends, as operators see it in the status and the log.
 //!
 //! A health check proves only that the destination is reachable: it passes despite a full queue, a closed pipe or lost
 //! acknowledgements. An outage therefore normally lasts until an event is acknowledged. A check that passes is enough

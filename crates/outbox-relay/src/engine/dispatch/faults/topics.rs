@@ -1,6 +1,6 @@
 //! Tracks the topics on which events have failed.
 //!
-//! A topic is *paused* while its breaker is open. Its events then wait, and one of them at a time is sent as a probe.
+//! A topic is paused while its breaker is open. Its events then wait, and one of them at a time is sent as a probe.
 //! Only an event that has never failed can pause a topic, and there are two ways:
 //!
 //! - At once, if its error names the topic as the cause.

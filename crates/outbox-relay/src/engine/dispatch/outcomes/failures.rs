@@ -3,8 +3,8 @@
 //! | At fault | Errors | Result |
 //! |---|---|---|
 //! | The event | `Failed`, `Rejected` | It waits for a retry, and the failure counts against it |
-//! | The destination | Those that name no topic | Its breaker opens, and the event returns to the queue |
-//! | The topic | Those that name it | Its breaker opens, and the event returns to the queue |
+//! | The destination | Those that name no topic | Its breaker opens, and the event returns to the buffer |
+//! | The topic | Those that name it | Its breaker opens, and the event returns to the buffer |
 //! | The event or its topic | Ambiguous ones | The event waits for a retry, and other events show which it was |
 //!
 //! The refusal of a request is a matter of its topic at most. It is first met by sending less. And

@@ -1,4 +1,4 @@
-//! Decides how large the next ordinary publish call is, and takes its events from the queue.
+//! Decides how large the next ordinary publish call is, and takes its events from the buffer.
 //!
 //! A batch handler receives all events of a group in one call, so such a group should be full.
 
@@ -26,7 +26,7 @@ pub(crate) struct Batcher {
 }
 
 impl Batcher {
-    /// Takes the events of the next call from the queue. The batch is empty if no call can start.
+    /// Takes the events of the next call from the buffer. The batch is empty if no call can start.
     pub(crate) fn take(&mut self, cx: &mut Context<'_>, sender: &Sender<'_>) -> Vec<BoxedEvent> {
         let ready_keys = cx.queue.ready_keys();
         let limits = self.limits(cx, sender, ready_keys);

@@ -3,7 +3,7 @@
 //! 1. A connection suspect or a crash suspect. It stops all other events, so suspects have this priority only during
 //!    their turn.
 //! 2. A probe of a paused topic.
-//! 3. An ordinary batch, of the events that are ready in the queue. They include the failed events that are retried.
+//! 3. An ordinary batch, of the events that are ready in the buffer. They include the failed events that are retried.
 
 mod batcher;
 mod groups;
@@ -22,7 +22,7 @@ use crate::engine::context::Context;
 /// Starts the calls of one lease.
 #[derive(Debug)]
 pub(crate) struct Scheduler {
-    /// Takes the events for each ordinary call from the queue.
+    /// Takes the events for each ordinary call from the buffer.
     batcher: Batcher,
     /// Whether a suspect or other events are sent next.
     pub(crate) turns: Turns,
@@ -37,7 +37,7 @@ enum Round {
     Progressed,
     /// Events are waiting, but none can be sent until a response arrives.
     Blocked,
-    /// No event in the queue is ready.
+    /// No event in the buffer is ready.
     NothingReady,
 }
 
@@ -112,7 +112,7 @@ impl Scheduler {
             return Round::Blocked;
         }
 
-        // While it looks for a suspect, the queue sets aside those whose topic is paused. That is progress even if it
+        // While it looks for a suspect, the buffer sets aside those whose topic is paused. That is progress even if it
         // finds no other, because the next round no longer sees them.
         let now = cx.now;
         if let Some(suspect) = cx.queue.take_connection_suspect(now, |event| sender.paused_topic(event, now)) {
@@ -137,7 +137,7 @@ impl Scheduler {
             }
         }
 
-        // These events have left the queue, so they are sent even if the lone probe is a crash suspect. That suspect
+        // These events have left the buffer, so they are sent even if the lone probe is a crash suspect. That suspect
         // then waits until this call has ended.
         if !batch.is_empty() {
             sender.topics.probes.begin_call(kind, cx.now);
@@ -162,7 +162,7 @@ fn has_suspect(cx: &Context<'_>) -> bool {
     cx.queue.has_connection_suspect() || cx.queue.has_crash_suspect()
 }
 
-/// Whether the queue has suspects to send, and other events beside them.
+/// Whether the buffer has suspects to send, and other events beside them.
 fn waiting_events(cx: &Context<'_>) -> Waiting {
     if !has_suspect(cx) {
         Waiting::NoSuspects

@@ -16,7 +16,7 @@ const WINDOW_DIVISOR: usize = 2 * MAX_PROBE_CALLS;
 /// The maximum number of unresponsive topics that one publish call probes. A publisher may need a request for each.
 const MAX_PROBED_TOPICS: usize = 32;
 
-/// Probes whose events have left the queue, so that the caller must send them.
+/// Probes whose events have left the buffer, so that the caller must send them.
 #[derive(Debug, Default)]
 pub(crate) struct Probes {
     /// The events that can share a call.

@@ -1,7 +1,7 @@
 //! Decides when the waiting events are sent again.
 //!
-//! A failed event stays at the head of its key until this module *releases* it. Events that have failed alike share a
-//! [`Cause`], and three things release one:
+//! A failed event stays at the head of its key until this module releases it to be sent again. Events that have failed
+//! alike share a [`Cause`], and three things release one:
 //!
 //! - Its backoff ends.
 //! - It is chosen as its cause's periodic probe.

@@ -1,4 +1,4 @@
-//! Tracks the events that the queue has spilled, and plans their reloads.
+//! Tracks the events that the buffer has spilled, and plans their reloads.
 //!
 //! One reload serves many aggregates, and only one is in flight at a time. Each aggregate that has spilled events has a
 //! [`ReloadPlan`], which holds the range of their IDs and is in one of four states:
@@ -9,7 +9,7 @@
 //! Reloading ── the reload ends, and events are left ──▶ Idle or Postponed
 //! ```
 //!
-//! While a plan is `Reloading`, that reload may miss a newly spilled event. The plan therefore *sets the event aside*,
+//! While a plan is `Reloading`, that reload may miss a newly spilled event. The plan therefore sets the event aside,
 //! together with any postponement, and both take effect when the reload ends. An unordered route sets new events aside
 //! until it has read the whole range, so that events that keep being spilled cannot starve the later ones.
 //!

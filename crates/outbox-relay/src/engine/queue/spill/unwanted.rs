@@ -1,4 +1,4 @@
-//! Decides which aggregates are *unwanted*, so that reads of new events skip them and reach others sooner.
+//! Decides which aggregates the reads of new events skip, so that they reach others sooner.
 //!
 //! An aggregate becomes unwanted once many of its events have been spilled. Its new events would only be spilled too.
 

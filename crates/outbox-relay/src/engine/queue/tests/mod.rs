@@ -1,4 +1,4 @@
-//! Checks the queue against a reference model.
+//! Checks the buffer against a reference model.
 
 mod model;
 

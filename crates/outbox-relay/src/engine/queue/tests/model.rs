@@ -1,5 +1,5 @@
-//! A reference model of the queue's environment: a table of rows, a reader that remembers the rows it has returned, and
-//! a broker. Every step checks the invariants.
+//! A reference model of the buffer's environment: a table of rows, a reader that remembers the rows it has returned,
+//! and a broker. Every step checks the invariants.
 
 use std::collections::{BTreeMap, BTreeSet, HashSet};
 use std::time::Duration;
@@ -421,7 +421,7 @@ impl Model {
         assert!(self.queue.blocked_events() >= blocked, "the gauge misses some of {blocked} blocked events");
     }
 
-    /// Runs without faults until the table is empty, and asserts that nothing is left in the queue.
+    /// Runs without faults until the table is empty, and asserts that nothing is left in the buffer.
     pub(super) fn drain(&mut self) {
         self.step(&Step::Reveal);
         self.step(&Step::EndRead { lost: true });
