@@ -4,7 +4,6 @@
 //! - A *chain* is all wrappers together with the handlers of one event type.
 //! - A *slice* is the `&[E]` of events that a batch handler gets in one call.
 
-use std::any::Any;
 use std::fmt;
 use std::panic::AssertUnwindSafe;
 use std::sync::Arc;
@@ -12,6 +11,7 @@ use std::time::Duration;
 
 use futures_util::FutureExt as _;
 use futures_util::future::BoxFuture;
+use outbox_core::unstable::panic_text;
 use outbox_core::{Envelope, ErrorKind, PublishError};
 use outbox_relay::HandlerError;
 use outbox_relay::metrics::handlers::{Calls, Fallback};
@@ -123,19 +123,12 @@ impl<S: Send + Sync + 'static> Chain<S> {
     ) -> HandlerResult {
         let detail = match timeout_at(deadline, AssertUnwindSafe(call).catch_unwind()).await {
             Ok(Ok(result)) => return result,
-            Ok(Err(panic)) => format!("the handler panicked: {}", panic_message(&*panic)),
+            Ok(Err(panic)) => format!("the handler panicked: {}", panic_text(&*panic)),
             Err(_elapsed) => format!("the handler did not return within {:?}", self.timeout),
         };
 
         Err(PublishError::new(ErrorKind::Failed, detail).into())
     }
-}
-
-fn panic_message(panic: &(dyn Any + Send)) -> &str {
-    if let Some(message) = panic.downcast_ref::<String>() {
-        return message;
-    }
-    panic.downcast_ref::<&str>().copied().unwrap_or("no message")
 }
 
 /// Identifies a batch handler. It can serve several event types, whose events can then be in the same slice.

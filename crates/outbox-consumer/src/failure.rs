@@ -7,6 +7,7 @@
 use std::error::Error;
 use std::fmt::Display;
 
+use outbox_core::unstable::join_causes;
 use outbox_core::{ErrorKind, PublishError};
 use outbox_pg::QueryError;
 use outbox_pg::unstable::LockWait;
@@ -75,18 +76,12 @@ fn limit_to_topic(error: PublishError, topic: &str) -> PublishError {
 
 /// Formats an error with its causes.
 pub(crate) fn describe(error: &HandlerError) -> String {
-    with_causes(&error.to_string(), error)
+    join_causes(causes(error))
 }
 
 /// Appends the error and its causes to `summary`, except those whose text is already there.
 fn with_causes(summary: &str, error: &HandlerError) -> String {
-    let mut detail = summary.to_owned();
-    for cause in causes(error).map(ToString::to_string) {
-        if !detail.contains(&cause) {
-            detail = format!("{detail}: {cause}");
-        }
-    }
-    detail
+    join_causes(std::iter::once(summary.to_owned()).chain(causes(error).map(ToString::to_string)))
 }
 
 /// Converts a failure to remove a handled event from the local queue.

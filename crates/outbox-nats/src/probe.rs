@@ -17,7 +17,7 @@ use crate::config::NatsConfig;
 use crate::connection::{Reply, Session};
 use crate::error::{Fault, unavailable};
 use crate::lenient;
-use crate::request::{EchoOutcome, RequestOutcome, connection_error, echo, request};
+use crate::request::{connection_error, echo, request};
 use crate::response::ApiError;
 use crate::stream_info::{StreamInfo, StreamList};
 use crate::topic::subject_filter;
@@ -59,7 +59,7 @@ async fn check_server(session: &Session, config: &NatsConfig) -> Result<(), Publ
     let deadline = Instant::now() + config.connect_timeout;
     let api_deadline = Instant::now() + api_timeout(config).min(ACCOUNT_INFO_TIMEOUT);
 
-    let RequestOutcome::Replied(reply) = request(session, ACCOUNT_INFO, Bytes::new(), api_deadline).await? else {
+    let Some(reply) = request(session, ACCOUNT_INFO, Bytes::new(), api_deadline).await? else {
         return check_connection(session, deadline, config).await;
     };
     check_replies_allowed(&reply, session)
@@ -70,7 +70,7 @@ async fn check_stream(session: &Session, subject: &str, config: &NatsConfig) -> 
     let deadline = Instant::now() + config.connect_timeout;
     let api_deadline = Instant::now() + api_timeout(config);
 
-    let RequestOutcome::Replied(reply) = request_stream_names(session, subject, api_deadline).await? else {
+    let Some(reply) = request_stream_names(session, subject, api_deadline).await? else {
         return check_connection(session, deadline, config).await;
     };
     match judge_stream_names(reply, subject, session, config) {
@@ -88,8 +88,8 @@ fn api_timeout(config: &NatsConfig) -> Duration {
 /// the API, which also occurs while the API elects a leader and the streams are healthy.
 async fn check_connection(session: &Session, deadline: Instant, config: &NatsConfig) -> Result<(), PublishError> {
     match echo(session, deadline).await? {
-        EchoOutcome::Replied(reply) => check_replies_allowed(&reply, session),
-        EchoOutcome::ConnectionLost | EchoOutcome::TimedOut => {
+        Some(reply) => check_replies_allowed(&reply, session),
+        None => {
             session.abandon();
             Err(unavailable(&format!("nats did not respond within connect_timeout ({:?})", config.connect_timeout)))
         }
@@ -124,7 +124,7 @@ pub(crate) async fn diagnose_timeout(
     deadline: Instant,
     config: &NatsConfig,
 ) -> TimeoutDiagnosis {
-    let Ok(RequestOutcome::Replied(reply)) = request_stream_names(session, subject, deadline).await else {
+    let Ok(Some(reply)) = request_stream_names(session, subject, deadline).await else {
         return TimeoutDiagnosis::Inconclusive;
     };
 
@@ -155,8 +155,8 @@ pub(crate) enum OwnStreams {
 /// Lists the streams of the user's own account that capture `subject`.
 pub(crate) async fn list_stream_names(session: &Session, subject: &str, deadline: Instant) -> OwnStreams {
     let names = match request_stream_names(session, subject, deadline).await {
-        Ok(RequestOutcome::Replied(Reply::Raw { payload, .. })) => StreamNames::parse(&payload),
-        Ok(RequestOutcome::Replied(Reply::PublishDenied(_))) => return OwnStreams::Denied,
+        Ok(Some(Reply::Raw { payload, .. })) => StreamNames::parse(&payload),
+        Ok(Some(Reply::PublishDenied(_))) => return OwnStreams::Denied,
         _ => return OwnStreams::Unanswered,
     };
 
@@ -185,8 +185,8 @@ pub(crate) async fn look_up_topic(session: &Session, config: &NatsConfig) -> Res
     let deadline = Instant::now() + config.connect_timeout;
 
     match request_stream_names(session, &filter, deadline).await? {
-        RequestOutcome::Replied(reply) => Ok(judge_stream_names(reply, &filter, session, config)),
-        RequestOutcome::TimedOut => Ok(SubjectCapture::Unknown),
+        Some(reply) => Ok(judge_stream_names(reply, &filter, session, config)),
+        None => Ok(SubjectCapture::Unknown),
     }
 }
 
@@ -243,7 +243,7 @@ async fn fetch_stream_infos(session: &Session, config: &NatsConfig) -> Result<Ve
     let query = subject_query(&subject_filter(&config.topic));
     let deadline = Instant::now() + config.connect_timeout;
     let outcome = request(session, STREAM_LIST, query, deadline).await?;
-    let RequestOutcome::Replied(Reply::Raw { payload, .. }) = outcome else { return Ok(Vec::new()) };
+    let Some(Reply::Raw { payload, .. }) = outcome else { return Ok(Vec::new()) };
 
     let list: StreamList = lenient::parse(&payload).unwrap_or_default();
     Ok(list.streams)
@@ -254,7 +254,7 @@ async fn request_stream_names(
     session: &Session,
     subject: &str,
     deadline: Instant,
-) -> Result<RequestOutcome, PublishError> {
+) -> Result<Option<Reply>, PublishError> {
     request(session, STREAM_NAMES, subject_query(subject), deadline).await
 }
 

@@ -10,7 +10,7 @@ use tokio::time::{Instant, timeout_at};
 use crate::connection::{Expected, Reply, Session};
 use crate::error::{Fault, classify, unavailable};
 
-/// Sends a request, such as a JetStream API call, and waits for its reply.
+/// Sends a request, such as a JetStream API call, and waits for its reply. Returns `None` after a timeout.
 ///
 /// # Errors
 /// Fails if the session cannot send, or if the connection is lost before the reply.
@@ -19,32 +19,27 @@ pub(crate) async fn request(
     subject: &str,
     body: Bytes,
     deadline: Instant,
-) -> Result<RequestOutcome, PublishError> {
+) -> Result<Option<Reply>, PublishError> {
     let mut waiter = session.register(subject, Expected::Raw);
     match timeout_at(deadline, session.send_request(subject, body, &waiter)).await {
         Ok(Ok(())) => {}
         Ok(Err(fault)) => return Err(connection_error(fault, session)),
-        Err(_elapsed) => return Ok(RequestOutcome::TimedOut),
+        Err(_elapsed) => return Ok(None),
     }
 
     match timeout_at(deadline, waiter.reply()).await {
-        Ok(Some(reply)) => Ok(RequestOutcome::Replied(reply)),
+        Ok(Some(reply)) => Ok(Some(reply)),
         Ok(None) => Err(unavailable(&format!("the connection to nats was lost{}", session.server_error_suffix()))),
-        Err(_elapsed) => Ok(RequestOutcome::TimedOut),
+        Err(_elapsed) => Ok(None),
     }
 }
 
-/// How a [`request`] ended.
-pub(crate) enum RequestOutcome {
-    Replied(Reply),
-    TimedOut,
-}
-
 /// Tests the connection without JetStream: sends a message to the session's own inbox, and waits for it to come back.
+/// The reply is that message or a permission error. There is none after a timeout, or if the connection is lost.
 ///
 /// # Errors
 /// Fails if the session cannot send.
-pub(crate) async fn echo(session: &Session, deadline: Instant) -> Result<EchoOutcome, PublishError> {
+pub(crate) async fn echo(session: &Session, deadline: Instant) -> Result<Option<Reply>, PublishError> {
     // The message is addressed to this waiter, which is therefore registered without a subject of its own.
     let mut recipient = session.register("", Expected::Raw);
     let inbox = session.reply_subject(&recipient);
@@ -55,7 +50,7 @@ pub(crate) async fn echo(session: &Session, deadline: Instant) -> Result<EchoOut
     match timeout_at(deadline, session.send_request(&inbox, Bytes::new(), &denial)).await {
         Ok(Ok(())) => {}
         Ok(Err(fault)) => return Err(connection_error(fault, session)),
-        Err(_elapsed) => return Ok(EchoOutcome::TimedOut),
+        Err(_elapsed) => return Ok(None),
     }
 
     let either = async {
@@ -64,19 +59,7 @@ pub(crate) async fn echo(session: &Session, deadline: Instant) -> Result<EchoOut
             reply = denial.reply() => reply,
         }
     };
-    match timeout_at(deadline, either).await {
-        Ok(Some(reply)) => Ok(EchoOutcome::Replied(reply)),
-        Ok(None) => Ok(EchoOutcome::ConnectionLost),
-        Err(_elapsed) => Ok(EchoOutcome::TimedOut),
-    }
-}
-
-/// How an [`echo`] ended.
-pub(crate) enum EchoOutcome {
-    /// The message came back, or the server answered with a permission error.
-    Replied(Reply),
-    ConnectionLost,
-    TimedOut,
+    Ok(timeout_at(deadline, either).await.ok().flatten())
 }
 
 /// Returns the error for a session that cannot send requests, or cannot receive their replies.

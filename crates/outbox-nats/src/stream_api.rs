@@ -9,7 +9,7 @@ use crate::config::NatsConfig;
 use crate::connection::{Reply, Session};
 use crate::lenient;
 use crate::probe::STREAM_LIST;
-use crate::request::{RequestOutcome, request};
+use crate::request::request;
 use crate::response::NO_RESPONDERS;
 use crate::stream_info::{Refusal, StreamConfig, StreamInfo, StreamList};
 use crate::stream_spec::NewStream;
@@ -69,7 +69,7 @@ impl StreamApi<'_> {
     async fn call<T: DeserializeOwned + Default>(&self, api: &str, body: &Value) -> Result<T, ProvisionError> {
         let deadline = Instant::now() + self.config.connect_timeout;
         let outcome = request(self.session, api, body.to_string().into(), deadline).await?;
-        let RequestOutcome::Replied(reply) = outcome else {
+        let Some(reply) = outcome else {
             return Err(ProvisionError::new(self.no_response(api)));
         };
 

@@ -156,7 +156,7 @@ pub(crate) struct NewStream {
     duplicate_window: u64,
     pub(crate) num_replicas: u8,
     /// Omitted unless it is set, because an older server may refuse a field that it does not know.
-    #[serde(skip_serializing_if = "is_false")]
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
     allow_batched: bool,
 }
 
@@ -172,10 +172,6 @@ fn unlimited_as_minus_one<S: Serializer>(limit: &Option<usize>, serializer: S) -
         Some(limit) => limit.serialize(serializer),
         None => serializer.serialize_i64(-1),
     }
-}
-
-const fn is_false(flag: &bool) -> bool {
-    !*flag
 }
 
 /// Lists a stream's main settings on one line.

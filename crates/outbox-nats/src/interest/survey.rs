@@ -10,7 +10,7 @@ use crate::config::NatsConfig;
 use crate::connection::{Reply, Session};
 use crate::lenient::{self, or_default, some_if_present, strings};
 use crate::probe::{STREAM_LIST, TEMPORARILY_UNAVAILABLE};
-use crate::request::{RequestOutcome, request};
+use crate::request::request;
 use crate::stream_info::{Refusal, StreamInfo};
 use crate::topic::{covers, subject_filter};
 
@@ -160,9 +160,9 @@ async fn list<T: DeserializeOwned + Default>(
     loop {
         body["offset"] = json!(items.len());
         let payload = match request(session, api, body.to_string().into(), deadline).await? {
-            RequestOutcome::Replied(Reply::Raw { payload, .. }) => payload,
-            RequestOutcome::Replied(Reply::LeaderChanged) | RequestOutcome::TimedOut => return Ok(Answer::Missing),
-            RequestOutcome::Replied(_) => return Ok(Answer::Refused),
+            Some(Reply::Raw { payload, .. }) => payload,
+            Some(Reply::LeaderChanged) | None => return Ok(Answer::Missing),
+            Some(_) => return Ok(Answer::Refused),
         };
 
         // Without JetStream, the reply is empty.

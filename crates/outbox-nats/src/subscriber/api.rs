@@ -21,7 +21,7 @@ use super::retention::StreamSnapshot;
 use super::stream::WORK_QUEUE_PROBLEM;
 use crate::connection::{Reply, Session};
 use crate::lenient;
-use crate::request::{self, RequestOutcome};
+use crate::request;
 use crate::response::ApiError;
 use crate::stream_info::StreamInfo;
 
@@ -69,7 +69,7 @@ impl Api<'_> {
         // `Self::request` goes through the client library, to which a denial looks like a timeout. The session's own
         // requests tell the two apart.
         let outcome = Box::pin(request::request(self.session, &subject, Bytes::new(), deadline)).await;
-        let RequestOutcome::Replied(reply) = outcome.map_err(|error| self.error(error.report()))? else {
+        let Some(reply) = outcome.map_err(|error| self.error(error.report()))? else {
             return Err(self.abandon_after_timeout());
         };
 

@@ -87,10 +87,7 @@ impl Hop {
         let tls = tls_source.get().await.map_err(|source| ConnectError::Setup { source })?;
         let socket = transport.await?;
 
-        match self.handshake(socket, tls).await {
-            Ok(stream) => Ok(Socket::Tls(stream)),
-            Err(source) => Err(ConnectError::Tls { host: self.host.clone(), source }),
-        }
+        self.handshake(socket, tls).await.map_err(|source| ConnectError::Tls { host: self.host.clone(), source })
     }
 
     async fn open_tcp(&self) -> Result<Socket, ConnectError> {
@@ -102,7 +99,7 @@ impl Hop {
         let tcp = connect_first(&self.host, allowed).await?;
         // Disable Nagle's algorithm, which would delay the later writes of a request until the first is acknowledged.
         tcp.set_nodelay(true).map_err(|source| ConnectError::Setup { source })?;
-        Ok(Socket::Plain(tcp))
+        Ok(Box::new(tcp))
     }
 
     /// Filters resolved addresses by the address policy. Fails if none is allowed.
@@ -127,7 +124,7 @@ impl Hop {
         Err(ConnectError::Forbidden { host, address, description, option: self.policy.setting() })
     }
 
-    async fn handshake(&self, socket: Socket, tls: Tls) -> io::Result<Box<TlsStream<Socket>>> {
+    async fn handshake(&self, socket: Socket, tls: Tls) -> io::Result<Socket> {
         let name = ServerName::try_from(self.host.clone()).map_err(io::Error::other)?;
         let mut stream = TlsConnector::from(tls.config).connect(name, socket).await?;
 

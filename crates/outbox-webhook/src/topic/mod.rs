@@ -15,7 +15,7 @@ use std::net::IpAddr;
 
 use hyper::Uri;
 use hyper::http::uri::{Authority, PathAndQuery, Scheme};
-use outbox_core::Envelope;
+use outbox_core::{Envelope, is_percent_encoded};
 use sha2::{Digest as _, Sha256};
 use tokio_rustls::rustls::pki_types::ServerName;
 
@@ -282,11 +282,8 @@ fn push_masked(shown: &mut String, text: &str) {
 
 /// Whether literal URL text contains only characters and escapes that RFC 3986 allows in a path or query.
 fn is_encoded(text: &str) -> bool {
-    let bytes = text.as_bytes();
-    bytes.iter().enumerate().all(|(at, byte)| match byte {
-        b'%' => bytes.get(at + 1..at + 3).is_some_and(|hex| hex.iter().all(u8::is_ascii_hexdigit)),
-        _ => byte.is_ascii_alphanumeric() || b"-._~!$&'()*+,;=:@/?".contains(byte),
-    })
+    let is_allowed = |c: char| c.is_ascii_alphanumeric() || "%-._~!$&'()*+,;=:@/?".contains(c);
+    is_percent_encoded(text) && text.chars().all(is_allowed)
 }
 
 /// Whether the path contains a `.` or `..` segment, including percent-encoded forms.
