@@ -8,7 +8,6 @@ mod topics;
 mod upkeep;
 mod verifier;
 
-use std::fmt;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
@@ -130,12 +129,6 @@ impl ConnectionManager {
         if let Some(session) = session {
             session.close(config.connect_timeout).await;
         }
-    }
-}
-
-impl fmt::Debug for ConnectionManager {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("ConnectionManager").field("own_client", &self.client.is_some()).finish_non_exhaustive()
     }
 }
 

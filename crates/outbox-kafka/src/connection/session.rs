@@ -3,7 +3,6 @@
 //! After a request gets no response, the next publish must first run a probe, to check that the cluster responds. After
 //! an error that the client itself may have caused, the session is broken, and the connection manager replaces it.
 
-use std::fmt;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
@@ -146,15 +145,6 @@ impl Session {
 
     pub(super) async fn close(&self, time_limit: Duration) {
         self.producers.close(time_limit).await;
-    }
-}
-
-impl fmt::Debug for Session {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("Session")
-            .field("probe_required", &self.probe_required)
-            .field("broken", &self.broken)
-            .finish_non_exhaustive()
     }
 }
 

@@ -11,7 +11,6 @@ mod monitor;
 mod pending;
 mod session;
 
-use std::fmt;
 use std::sync::Arc;
 use std::time::Instant;
 
@@ -126,11 +125,5 @@ impl ConnectionManager {
         if let Some(session) = state.session.take() {
             session.abandon();
         }
-    }
-}
-
-impl fmt::Debug for ConnectionManager {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("ConnectionManager").finish_non_exhaustive()
     }
 }

@@ -7,7 +7,6 @@
 //! Ordered batches are safe only while a stream's leader stays the same, so the session also tells the publisher
 //! whether an election has happened, or could have happened unnoticed.
 
-use std::fmt;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
@@ -259,12 +258,6 @@ impl Drop for Session {
         self.reply_task.abort();
         self.election_task.abort();
         self.monitor.end();
-    }
-}
-
-impl fmt::Debug for Session {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("Session").field("connected", &self.is_connected()).finish_non_exhaustive()
     }
 }
 

@@ -1,6 +1,5 @@
 //! Subscriber configuration and its validation.
 
-use std::fmt;
 use std::ops::RangeInclusive;
 use std::time::Duration;
 
@@ -14,7 +13,7 @@ const MAX_NAME_BYTES: usize = 255;
 const ACK_WAITS: RangeInclusive<Duration> = Duration::from_secs(1)..=Duration::from_secs(3600);
 
 /// NATS subscriber settings.
-#[derive(Clone, PartialEq, Eq)]
+#[derive(Debug, Clone, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct NatsSubscriberConfig {
     /// The URL, login, TLS and inbox settings. `connect_timeout` also limits each wait for the server. `provision` uses
@@ -125,20 +124,6 @@ impl NatsSubscriberConfig {
         self.connection
             .parse_connection_settings()
             .map_err(|errors| errors.into_iter().next().unwrap_or_else(|| ConfigError::new("connection", "is invalid")))
-    }
-}
-
-/// Omits the connection settings.
-impl fmt::Debug for NatsSubscriberConfig {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("NatsSubscriberConfig")
-            .field("stream", &self.stream)
-            .field("consumer", &self.consumer)
-            .field("filter_subject", &self.filter_subject)
-            .field("ack_wait", &self.ack_wait)
-            .field("format", &self.format)
-            .field("start_from_now", &self.start_from_now)
-            .finish_non_exhaustive()
     }
 }
 

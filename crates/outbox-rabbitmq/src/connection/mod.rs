@@ -9,7 +9,6 @@ pub(crate) mod socket;
 mod stream;
 mod traffic;
 
-use std::fmt;
 use std::sync::Arc;
 
 use lapin::Connection;
@@ -89,12 +88,6 @@ impl ConnectionManager {
         if let Some(session) = session {
             session.close(config).await;
         }
-    }
-}
-
-impl fmt::Debug for ConnectionManager {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("ConnectionManager").finish_non_exhaustive()
     }
 }
 

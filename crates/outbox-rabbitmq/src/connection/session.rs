@@ -14,7 +14,6 @@
 //! Neither happens to a connection that the application supplied, which the publisher cannot reopen.
 
 use std::collections::VecDeque;
-use std::fmt;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
@@ -255,12 +254,6 @@ impl Session {
         // Errors and timeouts can be ignored: all publishes have finished, and the broker cleans up the connection.
         let _ = timeout(config.connect_timeout, self.connection.close(REPLY_SUCCESS, "OK".into())).await;
         self.abandon();
-    }
-}
-
-impl fmt::Debug for Session {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("Session").field("connected", &self.is_alive()).finish_non_exhaustive()
     }
 }
 

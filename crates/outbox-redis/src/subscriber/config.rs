@@ -1,7 +1,5 @@
 //! Subscriber configuration and its validation.
 
-use std::fmt;
-
 use outbox_core::ConfigError;
 use outbox_core::wire::Format;
 
@@ -9,7 +7,7 @@ use crate::config::{RedisConfig, VALID_TIMEOUTS};
 use crate::connection::Endpoint;
 
 /// Redis subscriber settings.
-#[derive(Clone, PartialEq, Eq)]
+#[derive(Debug, Clone, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct RedisSubscriberConfig {
     /// The URL, TLS files and `timeout`, which limits each wait for the server. The publishing settings, including
@@ -71,18 +69,6 @@ impl RedisSubscriberConfig {
         }
 
         self.connection.endpoint()
-    }
-}
-
-/// Omits the connection settings.
-impl fmt::Debug for RedisSubscriberConfig {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("RedisSubscriberConfig")
-            .field("stream", &self.stream)
-            .field("group", &self.group)
-            .field("format", &self.format)
-            .field("start_from_now", &self.start_from_now)
-            .finish_non_exhaustive()
     }
 }
 
