@@ -88,8 +88,7 @@ pub async fn list(
     after: i64,
     most: u32,
 ) -> Result<Vec<Blocked>, QueryError> {
-    let rows = selector.fetch_page(conn, schema, include_str!("sql/blocked_list.sql"), after, most).await?;
-    Ok(rows.iter().map(Blocked::from_row).collect::<sqlx::Result<_>>()?)
+    Ok(selector.fetch_page(conn, schema, include_str!("sql/blocked_list.sql"), after, most).await?)
 }
 
 /// Counts the later events in the aggregates of the events with these row ids, in one scan from the first of them.

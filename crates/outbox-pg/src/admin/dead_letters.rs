@@ -117,8 +117,7 @@ pub async fn list(
     after: i64,
     limit: u32,
 ) -> Result<Vec<DeadLetter>, QueryError> {
-    let rows = selector.fetch_page(conn, schema, include_str!("sql/dead_letters_list.sql"), after, limit).await?;
-    Ok(rows.iter().map(DeadLetter::from_row).collect::<sqlx::Result<_>>()?)
+    Ok(selector.fetch_page(conn, schema, include_str!("sql/dead_letters_list.sql"), after, limit).await?)
 }
 
 /// Groups up to [`MAX_GROUPED`] dead letters by error. Returns the `limit` largest groups and the total of all groups.
@@ -136,7 +135,7 @@ pub async fn reasons(
 
     let groups = rows.iter().map(Reason::from_row).collect::<Result<_, _>>()?;
     let total = match rows.first() {
-        Some(row) => unsigned(row.try_get("total")?),
+        Some(row) => row.try_get::<i64, _>("total")?.unsigned_abs(),
         None => 0,
     };
     Ok((groups, capped_total(total)))
@@ -208,7 +207,7 @@ pub async fn size(conn: &mut PgConnection, schema: &SchemaName, event_id: EventI
     let sql = schema.sql(include_str!("sql/dead_letters_size.sql"));
     let query = statement::query(AssertSqlSafe(sql)).bind(event_id);
     let (bytes,): (i64,) = session::fetch_one(conn, query).await?;
-    Ok(unsigned(bytes))
+    Ok(bytes.unsigned_abs())
 }
 
 /// Moves dead letters with ids above `after` back to the end of `events`, keeping their relative order and resetting
@@ -314,9 +313,4 @@ impl Patterns {
 /// A total that has reached [`MAX_GROUPED`] is only a lower bound.
 fn capped_total(rows: u64) -> Count {
     Count { rows, exact: rows < u64::from(MAX_GROUPED) }
-}
-
-/// Converts a count or a size from SQL, which is never negative.
-const fn unsigned(number: i64) -> u64 {
-    number.unsigned_abs()
 }

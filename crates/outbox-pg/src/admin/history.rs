@@ -56,8 +56,7 @@ pub async fn find(
     // Wait for any transaction that is moving rows into a new partition. The scan would otherwise miss those rows.
     tx.execute(sqlx::raw_sql(AssertSqlSafe(schema.sql(include_str!("sql/history_wait.sql"))))).await?;
 
-    let rows = selector.fetch_page(&mut tx, schema, include_str!("sql/history_find.sql"), after, most).await?;
-    let found = rows.iter().map(Published::from_row).collect::<Result<_, _>>()?;
+    let found = selector.fetch_page(&mut tx, schema, include_str!("sql/history_find.sql"), after, most).await?;
 
     tx.commit().await?;
     Ok(found)

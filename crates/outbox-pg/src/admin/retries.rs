@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use outbox_core::EventId;
-use sqlx::{AssertSqlSafe, FromRow, PgConnection, Row as _};
+use sqlx::{AssertSqlSafe, FromRow, PgConnection};
 
 use crate::SchemaName;
 use crate::admin::change::{Change, ExtraParameter};
@@ -11,6 +11,7 @@ use crate::admin::operator::{Changed, Operator, Selector};
 use crate::admin::status::COUNT_LIMIT;
 use crate::admin::timestamp::OptionalMicros;
 use crate::db::error::QueryError;
+use crate::db::lossy_text::LossyText;
 use crate::db::{session, statement};
 
 /// The maximum number of events that one transaction changes.
@@ -57,21 +58,25 @@ pub async fn list(
     after: i64,
     most: u32,
 ) -> Result<Vec<Waiting>, QueryError> {
-    let rows = selector.fetch_page(conn, schema, include_str!("sql/retries_list.sql"), after, most).await?;
-    Ok(rows.iter().map(Waiting::from_row).collect::<sqlx::Result<_>>()?)
+    Ok(selector.fetch_page(conn, schema, include_str!("sql/retries_list.sql"), after, most).await?)
 }
 
 /// The commonest error of either the blocked or the retrying events of one type.
+#[derive(FromRow)]
 #[doc(hidden)]
 #[derive(Debug)]
 pub struct CommonError {
     /// The aggregate type.
+    #[sqlx(rename = "aggregate_type_bytes", try_from = "LossyText")]
     pub aggregate_type: String,
     /// The event type.
+    #[sqlx(rename = "event_type_bytes", try_from = "LossyText")]
     pub event_type: String,
     /// Whether the events are blocked.
+    #[sqlx(rename = "blocked")]
     pub is_blocked: bool,
     /// The start of the error.
+    #[sqlx(rename = "error_bytes", try_from = "LossyText")]
     pub error: String,
 }
 
@@ -82,18 +87,7 @@ pub struct CommonError {
 #[doc(hidden)]
 pub async fn commonest_errors(conn: &mut PgConnection, schema: &SchemaName) -> Result<Vec<CommonError>, QueryError> {
     let query = statement::query(AssertSqlSafe(schema.sql(include_str!("sql/retries_errors.sql"))));
-    let rows = session::fetch_rows(conn, query.bind(COUNT_LIMIT.cast_signed())).await?;
-
-    let mut errors = Vec::new();
-    for row in rows {
-        errors.push(CommonError {
-            aggregate_type: String::from_utf8_lossy(row.try_get("aggregate_type_bytes")?).into_owned(),
-            event_type: String::from_utf8_lossy(row.try_get("event_type_bytes")?).into_owned(),
-            is_blocked: row.try_get("blocked")?,
-            error: String::from_utf8_lossy(row.try_get("error_bytes")?).into_owned(),
-        });
-    }
-    Ok(errors)
+    Ok(session::fetch_all(conn, query.bind(COUNT_LIMIT.cast_signed())).await?)
 }
 
 /// Ends the backoff of up to [`MAX_CHANGED`] events with ids above `after`, and writes an audit row. Attempt counts are

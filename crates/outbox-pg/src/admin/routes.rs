@@ -20,6 +20,7 @@ use crate::admin::operator::{self, Operator};
 use crate::admin::status::COUNT_LIMIT;
 use crate::admin::timestamp::{Micros, system_time};
 use crate::db::error::QueryError;
+use crate::db::lossy_text::LossyText;
 use crate::db::{session, statement};
 
 /// The number of pages of `events` that [`estimate_backlog`] samples, which hold at most about 15,000 events.
@@ -136,17 +137,21 @@ pub struct Member {
 }
 
 /// The number of undelivered events with one aggregate type and event type.
-#[derive(Debug, Clone, Default, PartialEq, Eq)]
+#[derive(Debug, Clone, Default, PartialEq, Eq, FromRow)]
 #[non_exhaustive]
 pub struct Backlog {
     /// The aggregate type.
+    #[sqlx(rename = "aggregate_type_bytes", try_from = "LossyText")]
     pub aggregate_type: String,
     /// The event type.
+    #[sqlx(rename = "event_type_bytes", try_from = "LossyText")]
     pub event_type: String,
     /// The number of events.
+    #[sqlx(try_from = "i64")]
     pub events: u64,
     /// How long the oldest deliverable one has waited, or zero if none is deliverable. An event is not deliverable
     /// while its aggregate waits for a retry or for an operator.
+    #[sqlx(try_from = "Micros")]
     pub waited: Duration,
 }
 
@@ -184,8 +189,7 @@ pub(super) async fn active_routes(conn: &mut PgConnection, schema: &SchemaName) 
 pub async fn backlog(conn: &mut PgConnection, schema: &SchemaName) -> Result<Vec<Backlog>, QueryError> {
     let query = statement::query(AssertSqlSafe(schema.sql(include_str!("sql/routes_backlog.sql"))))
         .bind(COUNT_LIMIT.cast_signed());
-    let rows = session::fetch_rows(conn, query).await?;
-    Ok(rows.iter().map(Backlog::from_row).collect::<sqlx::Result<_>>()?)
+    Ok(session::fetch_all(conn, query).await?)
 }
 
 /// Like [`backlog`], but adds an estimate of the events between the oldest and the newest, from a sample of the whole
@@ -306,35 +310,18 @@ impl Member {
         // A relay whose routes differ from the active ones counts as on standby only once it owns no buckets.
         let is_standby = has_other_routes && buckets.is_empty();
 
-        // SQL has no unsigned types. Here and below, the numbers are never negative, so `unsigned_abs` only converts.
+        // SQL has no unsigned types. The numbers are never negative, so `unsigned_abs` only converts.
         let buckets = buckets.into_iter().map(i16::unsigned_abs).collect();
 
         Ok(Self { route, name, version, condition, buckets, renewed, is_late, is_standby, report, id })
     }
 }
 
-impl Backlog {
-    /// Decodes a row of `routes_backlog.sql`. The types are bytes, because an `SQL_ASCII` database may hold invalid
-    /// UTF-8.
-    fn from_row(row: &PgRow) -> Result<Self, sqlx::Error> {
-        Ok(Self {
-            aggregate_type: String::from_utf8_lossy(row.try_get("aggregate_type_bytes")?).into_owned(),
-            event_type: String::from_utf8_lossy(row.try_get("event_type_bytes")?).into_owned(),
-            events: row.try_get::<i64, _>("events")?.unsigned_abs(),
-            waited: Duration::from_secs(row.try_get::<i64, _>("waited")?.unsigned_abs()),
-        })
-    }
-}
-
 /// A row of `routes_backlog_sample.sql`.
+#[derive(FromRow)]
 struct SampledRow {
+    #[sqlx(flatten)]
     backlog: Backlog,
     /// The sample covers every page of the table.
     is_whole_table: bool,
-}
-
-impl FromRow<'_, PgRow> for SampledRow {
-    fn from_row(row: &PgRow) -> Result<Self, sqlx::Error> {
-        Ok(Self { backlog: Backlog::from_row(row)?, is_whole_table: row.try_get("is_whole_table")? })
-    }
 }

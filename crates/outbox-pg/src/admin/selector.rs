@@ -16,7 +16,7 @@ use outbox_core::{EventId, Routes, Selection, rfc3339_micros};
 use serde::{Serialize, Serializer};
 use sqlx::error::BoxDynError;
 use sqlx::postgres::{PgArguments, PgRow};
-use sqlx::{Arguments as _, AssertSqlSafe, PgConnection};
+use sqlx::{Arguments as _, AssertSqlSafe, FromRow, PgConnection};
 
 use crate::SchemaName;
 use crate::admin::error_pattern;
@@ -175,16 +175,16 @@ impl Selector {
     }
 
     /// Fetches up to `limit` matching rows with ids above `after`, in a transaction of their own.
-    pub(super) async fn fetch_page(
+    pub(super) async fn fetch_page<T: for<'r> FromRow<'r, PgRow>>(
         &self,
         conn: &mut PgConnection,
         schema: &SchemaName,
         template: &str,
         after: i64,
         limit: u32,
-    ) -> Result<Vec<PgRow>, sqlx::Error> {
+    ) -> Result<Vec<T>, sqlx::Error> {
         let query = statement::query_with(AssertSqlSafe(Self::sql(schema, template)), self.arguments(after, limit)?);
-        session::fetch_rows(conn, query).await
+        session::fetch_all(conn, query).await
     }
 
     /// Substitutes the schema name and the conditions into a statement that takes [`arguments`](Self::arguments).

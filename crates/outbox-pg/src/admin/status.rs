@@ -12,7 +12,7 @@ use sqlx::{AssertSqlSafe, FromRow, PgConnection, Row as _};
 use thiserror::Error;
 use uuid::Uuid;
 
-use crate::admin::timestamp::duration;
+use crate::admin::timestamp::{OptionalMicros, duration};
 use crate::db::error::{QueryError, debug_messages};
 use crate::db::{session, sqlstate, statement};
 use crate::migrate::{self, MigrateError, MigrationStatus};
@@ -191,8 +191,9 @@ pub async fn pending(conn: &mut PgConnection, schema: &SchemaName, above: i64) -
     let row: PendingRow = session::fetch_one(conn, query).await?;
 
     // If the count has stopped at its limit, use the estimate instead.
-    let count = if row.counted.exact { row.counted } else { Count { rows: row.estimated, exact: false } };
-    Ok(Pending { count, first: row.first, oldest_age: row.oldest_age })
+    let counted = capped(row.counted);
+    let count = if counted.exact { counted } else { Count { rows: row.estimated, exact: false } };
+    Ok(Pending { count, first: row.id, oldest_age: row.age })
 }
 
 /// Returns whether any event is pending, or scheduled and due.
@@ -294,23 +295,15 @@ impl RouteOwner {
 }
 
 /// The row of `status_pending.sql`.
+#[derive(FromRow)]
 struct PendingRow {
-    counted: Count,
+    counted: i64,
     /// From the table's statistics, and at least the number of rows counted.
+    #[sqlx(try_from = "i64")]
     estimated: u64,
-    first: Option<i64>,
-    oldest_age: Option<Duration>,
-}
-
-impl FromRow<'_, PgRow> for PendingRow {
-    fn from_row(row: &PgRow) -> Result<Self, sqlx::Error> {
-        Ok(Self {
-            counted: capped(row.try_get("counted")?),
-            estimated: unsigned(row.try_get("estimated")?),
-            first: row.try_get("id")?,
-            oldest_age: row.try_get::<Option<i64>, _>("age")?.map(duration),
-        })
-    }
+    id: Option<i64>,
+    #[sqlx(try_from = "OptionalMicros")]
+    age: Option<Duration>,
 }
 
 /// The contents of the table `retries`, which has a row for each failed event.

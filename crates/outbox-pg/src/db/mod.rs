@@ -13,6 +13,7 @@ pub(crate) mod fence;
 mod identity;
 mod idle;
 pub(crate) mod lock_wait;
+pub(crate) mod lossy_text;
 pub(crate) mod password;
 pub(crate) mod pem;
 pub(crate) mod prepared;

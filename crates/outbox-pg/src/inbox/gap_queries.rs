@@ -7,7 +7,7 @@
 //! gap is written as an empty range, whose `until` equals its `from`.
 
 use sqlx::postgres::PgRow;
-use sqlx::{AssertSqlSafe, Executor as _, FromRow, PgConnection, Row as _};
+use sqlx::{AssertSqlSafe, Executor as _, PgConnection, Row as _};
 
 use super::gap::Gap;
 use super::marks::{Jump, JumpKind, SubscriptionKey};
@@ -23,10 +23,7 @@ pub(super) async fn record(
     subscription: &SubscriptionKey,
     jump: &Jump,
 ) -> sqlx::Result<()> {
-    let is_certain = match jump.kind {
-        JumpKind::Gap => true,
-        JumpKind::PossibleGap => false,
-    };
+    let is_certain = jump.kind == JumpKind::Gap;
 
     let extend_gap = statement::query(AssertSqlSafe(schema.sql(include_str!("sql/gaps_record.sql"))))
         .bind(subscription.id)
@@ -60,8 +57,7 @@ fn range_as_json(subscription: &SubscriptionKey, jump: &Jump) -> String {
 /// Returns the gaps that no operator has acknowledged, the oldest first.
 pub(super) async fn list(conn: &mut PgConnection, schema: &SchemaName) -> sqlx::Result<Vec<Gap>> {
     let query = statement::query(AssertSqlSafe(schema.sql(include_str!("sql/gaps_list.sql"))));
-    let rows: Vec<GapRow> = session::fetch_all(conn, query).await?;
-    Ok(rows.into_iter().map(|GapRow(gap)| gap).collect())
+    session::fetch_rows(conn, query).await?.iter().map(decode).collect()
 }
 
 /// Acknowledges all gaps. `gaps` lists them for the entry in the table `audit`.
@@ -81,18 +77,14 @@ pub(super) async fn acknowledge(
     Ok(())
 }
 
-/// A row of `gaps_list.sql`. The wrapper keeps `FromRow` out of the public API.
-struct GapRow(Gap);
-
-impl FromRow<'_, PgRow> for GapRow {
-    fn from_row(row: &PgRow) -> sqlx::Result<Self> {
-        Ok(Self(Gap {
-            subscription: row.try_get(0)?,
-            partition: row.try_get(1)?,
-            from: parse_position(row.try_get(2)?)?,
-            until: parse_position(row.try_get(3)?)?,
-            is_certain: row.try_get(4)?,
-            found_at: system_time(row.try_get(5)?),
-        }))
-    }
+/// Decodes a row of `gaps_list.sql`.
+fn decode(row: &PgRow) -> sqlx::Result<Gap> {
+    Ok(Gap {
+        subscription: row.try_get(0)?,
+        partition: row.try_get(1)?,
+        from: parse_position(row.try_get(2)?)?,
+        until: parse_position(row.try_get(3)?)?,
+        is_certain: row.try_get(4)?,
+        found_at: system_time(row.try_get(5)?),
+    })
 }

@@ -2,13 +2,13 @@
 
 use std::time::{Duration, SystemTime};
 
-use sqlx::postgres::PgRow;
-use sqlx::{AssertSqlSafe, Executor as _, PgConnection, Row as _};
+use sqlx::{AssertSqlSafe, FromRow, PgConnection};
 
 use super::publications::filter_arguments;
 use crate::SchemaName;
 use crate::admin::operator::{Selector, begin_read_only};
 use crate::db::error::QueryError;
+use crate::db::lossy_text::LossyText;
 use crate::db::statement;
 
 /// Counts the pending events and the dead letters that `selector` matches. It leaves out replayed events, which have
@@ -38,33 +38,24 @@ pub async fn unpublished(
 
     let mut tx = begin_read_only(conn, statement_timeout).await?;
     let sql = AssertSqlSafe(Selector::sql(schema, include_str!("sql/verify_unpublished.sql")));
-    let rows = tx.fetch_all(statement::query_with(sql, filter_arguments(&selector)?)).await?;
+    let groups = statement::query_as_with(sql, filter_arguments(&selector)?).fetch_all(&mut *tx).await?;
     tx.commit().await?;
 
-    Ok(rows.iter().map(Unpublished::decode).collect::<sqlx::Result<_>>()?)
+    Ok(groups)
 }
 
 /// Events of one type that an outbox has not published.
-#[derive(Debug)]
+#[derive(Debug, FromRow)]
 pub struct Unpublished {
     /// The kind of entity that they are about.
+    #[sqlx(try_from = "LossyText")]
     pub aggregate_type: String,
     /// What happened.
+    #[sqlx(try_from = "LossyText")]
     pub event_type: String,
     /// Whether they are dead letters. Otherwise they are pending.
     pub is_dead: bool,
     /// Their number.
+    #[sqlx(try_from = "i64")]
     pub events: u64,
-}
-
-impl Unpublished {
-    fn decode(row: &PgRow) -> sqlx::Result<Self> {
-        // The types arrive as bytes, because an unpublished event in an SQL_ASCII database may have invalid UTF-8.
-        Ok(Self {
-            aggregate_type: String::from_utf8_lossy(row.try_get("aggregate_type")?).into_owned(),
-            event_type: String::from_utf8_lossy(row.try_get("event_type")?).into_owned(),
-            is_dead: row.try_get("is_dead")?,
-            events: row.try_get::<i64, _>("events")?.unsigned_abs(),
-        })
-    }
 }

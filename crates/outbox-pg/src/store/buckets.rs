@@ -3,8 +3,8 @@
 //! `acquisition` runs them while it holds the lock on `config_in_force`, so no other relay takes buckets meanwhile.
 
 use outbox_core::{Ownership, fair_share};
-use sqlx::postgres::{PgConnection, PgRow};
-use sqlx::{AssertSqlSafe, Executor as _, FromRow, Row as _};
+use sqlx::postgres::PgConnection;
+use sqlx::{AssertSqlSafe, Executor as _, FromRow};
 
 use crate::db::statement;
 use crate::store::ownership::{OwnershipSql, bucket_numbers};
@@ -30,11 +30,14 @@ pub(super) async fn shortfall(
     sql: &OwnershipSql,
     ownership: &Ownership,
 ) -> sqlx::Result<usize> {
-    let members: Members =
+    // The buckets are divided among the `active` relays. Those that are new, are overdue with their renewal or leave
+    // the route to others do not count. `older` of them joined before this relay, or it is `None` if this relay is not
+    // among them. The oldest get the buckets that an even division leaves over.
+    let (active, older): (i64, Option<i64>) =
         statement::query_as(AssertSqlSafe(&*sql.count_members)).bind(ownership.owner).fetch_one(connection).await?;
 
     let owned = ownership.tokens.len();
-    Ok(fair_share(members.active, members.older, owned).saturating_sub(owned))
+    Ok(fair_share(convert_count(active), older.map(convert_count), owned).saturating_sub(owned))
 }
 
 /// Takes up to `wanted` free buckets. Also returns those that this relay took in an earlier call whose response was
@@ -67,24 +70,6 @@ pub(super) fn add_to(mut ownership: Ownership, taken: Vec<TakenBucket>) -> Owner
         }
     }
     ownership
-}
-
-/// The row of `count_members.sql`.
-struct Members {
-    /// The number of relays among which the buckets are divided. Those that are new, are overdue with their renewal or
-    /// leave the route to others do not count.
-    active: usize,
-    /// How many of them joined before this relay, or `None` if this relay is not among them. The oldest get the buckets
-    /// that an even division leaves over.
-    older: Option<usize>,
-}
-
-impl FromRow<'_, PgRow> for Members {
-    fn from_row(row: &PgRow) -> sqlx::Result<Self> {
-        let active: i64 = row.try_get(0)?;
-        let older: Option<i64> = row.try_get(1)?;
-        Ok(Self { active: convert_count(active), older: older.map(convert_count) })
-    }
 }
 
 /// Converts between `usize` and PostgreSQL's signed `bigint`. A count is small and never negative, so it always fits.

@@ -5,10 +5,12 @@ use outbox_core::StoreError;
 use crate::db::error::store_error;
 
 /// An error inside a store call. `Sessions::within` converts it to a [`StoreError`].
-#[derive(Debug)]
+#[derive(Debug, thiserror::Error)]
 pub(crate) enum CallError {
-    Sql(sqlx::Error),
-    Store(StoreError),
+    #[error(transparent)]
+    Sql(#[from] sqlx::Error),
+    #[error(transparent)]
+    Store(#[from] StoreError),
 }
 
 impl CallError {
@@ -18,17 +20,5 @@ impl CallError {
             Self::Sql(error) => store_error(operation, error),
             Self::Store(error) => error,
         }
-    }
-}
-
-impl From<sqlx::Error> for CallError {
-    fn from(error: sqlx::Error) -> Self {
-        Self::Sql(error)
-    }
-}
-
-impl From<StoreError> for CallError {
-    fn from(error: StoreError) -> Self {
-        Self::Store(error)
     }
 }
