@@ -1,7 +1,7 @@
 //! Builds the client's TLS configuration and explains connections that close right after the handshake.
 
 use std::io;
-use std::path::{Path, PathBuf};
+use std::path::PathBuf;
 use std::time::Duration;
 
 use krafka::KrafkaError;
@@ -22,7 +22,8 @@ pub(crate) fn tls_config(config: &KafkaConfig) -> TlsConfig {
     if let Some(file) = &config.ca_file {
         tls = match outbox_tls::read_if_marked(file) {
             Some(pem) => tls.with_ca_cert_pem(pem),
-            None => tls.with_ca_cert(path_text(file)),
+            // Nothing is lost, because validation has rejected paths that are not UTF-8.
+            None => tls.with_ca_cert(file.to_string_lossy().into_owned()),
         };
     }
     if let (Some(cert), Some(key)) = (config.cert_file.clone(), config.key_file.clone()) {
@@ -49,9 +50,4 @@ pub(crate) fn with_client_certificate_hint(error: PublishError, config: &KafkaCo
     }
 
     error
-}
-
-/// Converts a path for the client. Nothing is lost, because validation has rejected paths that are not UTF-8.
-fn path_text(path: &Path) -> String {
-    path.to_string_lossy().into_owned()
 }

@@ -182,7 +182,7 @@ impl Retention {
             return false;
         }
 
-        self.progress.record_success();
+        *self.progress.last_success.lock() = Instant::now();
         self.failures = 0;
         self.last_warning = None;
         true
@@ -373,7 +373,7 @@ impl RetentionHealth {
     /// Returns the time since the last successful run, or since creation. More than two hours indicates a problem.
     #[must_use]
     pub fn age(&self) -> Duration {
-        self.0.last_success().elapsed()
+        self.0.last_success.lock().elapsed()
     }
 
     /// Returns how many published events have been deleted from the history. The number is estimated for a partition
@@ -406,14 +406,6 @@ impl Progress {
             purged_events: AtomicU64::new(0),
             purged_dead_letters: AtomicU64::new(0),
         }
-    }
-
-    fn record_success(&self) {
-        *self.last_success.lock() = Instant::now();
-    }
-
-    fn last_success(&self) -> Instant {
-        *self.last_success.lock()
     }
 }
 

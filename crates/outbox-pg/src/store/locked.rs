@@ -17,18 +17,13 @@ pub(super) struct RowsToLock {
     pub(super) events: IdArrays,
 }
 
-/// The result of [`try_lock_rows`].
-pub(super) struct LockAttempt {
-    /// The IDs of the rows that were not locked, because other sessions have locked them.
-    pub(super) skipped: HashSet<i64>,
-}
-
-/// Locks as many of the rows as it can without waiting. `sql` is `locked.sql`.
+/// Locks as many of the rows as it can without waiting. Returns the IDs of the rest, which other sessions have
+/// locked. `sql` is `locked.sql`.
 pub(super) async fn try_lock_rows(
     connection: &mut PgConnection,
     sql: &str,
     rows: RowsToLock,
-) -> Result<LockAttempt, sqlx::Error> {
+) -> Result<HashSet<i64>, sqlx::Error> {
     let ids: Vec<i64> = statement::query_scalar(AssertSqlSafe(sql))
         .bind(rows.retries.ids)
         .bind(rows.retries.event_ids)
@@ -37,5 +32,5 @@ pub(super) async fn try_lock_rows(
         .fetch_all(connection)
         .await?;
 
-    Ok(LockAttempt { skipped: ids.into_iter().collect() })
+    Ok(ids.into_iter().collect())
 }

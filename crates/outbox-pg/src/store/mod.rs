@@ -95,7 +95,9 @@ pub struct PgStore {
     promoter: Promoter,
     /// Checks that nothing in the database, such as row-level security, can make a lane miss events.
     lane_check: LaneCheck,
-    sql: Statements,
+    ownership_sql: OwnershipSql,
+    read_sql: Arc<ReadSql>,
+    write_back_sql: WriteBackSql,
 
     // Coordination with other relays
     pub(crate) admissions: Admissions,
@@ -133,11 +135,9 @@ impl PgStore {
             settler: Settler::new(&config.schema, lock_wait),
             promoter: Promoter::new(&config.schema, lock_wait),
             lane_check: LaneCheck::new(&config.schema, lock_wait),
-            sql: Statements {
-                ownership: OwnershipSql::new(&config.schema, lock_wait.for_leases()),
-                reads: Arc::new(ReadSql::new(&config.schema, lock_wait)),
-                write_back: WriteBackSql::new(&config.schema, lock_wait),
-            },
+            ownership_sql: OwnershipSql::new(&config.schema, lock_wait.for_leases()),
+            read_sql: Arc::new(ReadSql::new(&config.schema, lock_wait)),
+            write_back_sql: WriteBackSql::new(&config.schema, lock_wait),
 
             admissions: Admissions::default(),
             reports: Reports::default(),
@@ -265,7 +265,7 @@ impl PgStore {
         self.lane_check.run(&sessions).await?;
 
         let send_scope = SendScope::new(self.config.schema.clone(), self.is_queue.then_some(FIRST_LIVE_ID));
-        Ok(Box::new(PgLane::new(sessions, Arc::clone(&self.sql.reads), matching, buckets, fence, send_scope)))
+        Ok(Box::new(PgLane::new(sessions, Arc::clone(&self.read_sql), matching, buckets, fence, send_scope)))
     }
 }
 
@@ -288,7 +288,7 @@ impl Store for PgStore {
 
         let RouteResources { sessions, standby_id } = self.route_sessions.get_or_create(selection.name());
         let relay = self.this_relay(standby_id);
-        let joined = acquisition::join(&sessions, &self.sql.ownership, relay, selection, lease).await?;
+        let joined = acquisition::join(&sessions, &self.ownership_sql, relay, selection, lease).await?;
 
         self.admissions.record(selection.name(), &joined);
         Ok(joined)
@@ -297,12 +297,12 @@ impl Store for PgStore {
     async fn take_more(&self, owned: &Ownership) -> Result<Acquisition, StoreError> {
         let RouteResources { sessions, standby_id } = self.route_sessions.get_or_create(owned.route());
         let relay = self.this_relay(standby_id);
-        acquisition::take_more(&sessions, &self.sql.ownership, relay, owned).await
+        acquisition::take_more(&sessions, &self.ownership_sql, relay, owned).await
     }
 
     /// Gives some buckets back, and keeps the lease.
     async fn give_back(&self, owned: &Ownership, buckets: Buckets) -> Result<(), StoreError> {
-        ownership::give_back_buckets(&self.sessions(owned.route()), &self.sql.ownership, owned, buckets).await
+        ownership::give_back_buckets(&self.sessions(owned.route()), &self.ownership_sql, owned, buckets).await
     }
 
     async fn renew(
@@ -314,12 +314,12 @@ impl Store for PgStore {
         self.record_report(owned.route(), report);
 
         let RouteResources { sessions, standby_id } = self.route_sessions.get_or_create(owned.route());
-        renewal::renew(&sessions, &self.sql.ownership, owned, condition, self.this_relay(standby_id)).await
+        renewal::renew(&sessions, &self.ownership_sql, owned, condition, self.this_relay(standby_id)).await
     }
 
     /// Releases the whole route: ends the lease, which frees all of its buckets.
     async fn release(&self, owned: &Ownership) -> Result<(), StoreError> {
-        ownership::release_route(&self.sessions(owned.route()), &self.sql.ownership, owned).await
+        ownership::release_route(&self.sessions(owned.route()), &self.ownership_sql, owned).await
     }
 
     async fn open_lane(&self, owned: &Ownership) -> Result<Box<dyn Lane>, StoreError> {
@@ -347,27 +347,19 @@ impl Store for PgStore {
     }
 
     async fn write_back(&self, owned: &Ownership, changes: &[WriteBack]) -> Result<Vec<WriteBackStatus>, StoreError> {
-        write_back::write_back(&self.sessions(owned.route()), &self.sql.write_back, owned, changes).await
+        write_back::write_back(&self.sessions(owned.route()), &self.write_back_sql, owned, changes).await
     }
 
     /// Resets each bucket's count of owners that have crashed in a row.
     async fn forget_deaths(&self, owned: &Ownership, buckets: Buckets) -> Result<(), StoreError> {
-        ownership::forget_deaths(&self.sessions(owned.route()), &self.sql.ownership, owned, buckets).await
+        ownership::forget_deaths(&self.sessions(owned.route()), &self.ownership_sql, owned, buckets).await
     }
 
     async fn retry_states(&self, route: &str, waiting: &[(i64, EventId)]) -> Result<Vec<RetryState>, StoreError> {
-        write_back::retry_states(&self.sessions(route), &self.sql.write_back, waiting).await
+        write_back::retry_states(&self.sessions(route), &self.write_back_sql, waiting).await
     }
 
     async fn operator_mark(&self, route: &str) -> Result<u64, StoreError> {
-        write_back::operator_mark(&self.sessions(route), &self.sql.write_back).await
+        write_back::operator_mark(&self.sessions(route), &self.write_back_sql).await
     }
-}
-
-/// The store's SQL, with the schema name filled in.
-#[derive(Debug)]
-struct Statements {
-    ownership: OwnershipSql,
-    reads: Arc<ReadSql>,
-    write_back: WriteBackSql,
 }

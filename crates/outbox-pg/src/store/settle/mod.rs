@@ -31,7 +31,7 @@ use crate::db::prepared::{self, Call, Settings};
 use crate::db::schema::SchemaName;
 use crate::db::session::{Begin, CallError, Sessions};
 use crate::db::sqlstate;
-use crate::store::locked::{LockAttempt, RowsToLock, try_lock_rows};
+use crate::store::locked::{RowsToLock, try_lock_rows};
 
 /// The timeout for a call that changes a few thousand rows, including lock waits.
 pub(crate) const DEADLINE: Duration = Duration::from_secs(15);
@@ -129,7 +129,7 @@ impl SettleCall<'_> {
 
         // The delete also removes the events' rows in `retries`, so it would wait for a lock on those too.
         let rows = RowsToLock { retries: retried_ids(self.events), events: all_ids(self.events) };
-        let LockAttempt { skipped } = try_lock_rows(session.connection(), &self.settler.try_lock_sql, rows).await?;
+        let skipped = try_lock_rows(session.connection(), &self.settler.try_lock_sql, rows).await?;
         let deletable: Vec<Confirmed> =
             self.events.iter().filter(|event| !skipped.contains(&event.id)).copied().collect();
 

@@ -216,7 +216,7 @@ async fn apply_writes(
 
     let locked_elsewhere = match on_lock {
         OnLock::Wait => HashSet::new(),
-        OnLock::Skip => try_lock_rows(connection, &sql.try_lock_rows, rows_to_lock(&allowed)).await?.skipped,
+        OnLock::Skip => try_lock_rows(connection, &sql.try_lock_rows, rows_to_lock(&allowed)).await?,
     };
 
     let mut retries = Vec::new();
@@ -288,7 +288,7 @@ async fn schedule_retries(
         .bind(array(writes, |write| integer(write.attempts)))
         .bind(array(writes, |write| integer(write.crashes)))
         .bind(array(writes, delay_seconds))
-        .bind(array(writes, error_kind))
+        .bind(array(writes, |write| write.kind))
         .bind(array(writes, |write| write.error.as_str()))
         .bind(array(writes, |write| matches!(write.change, Change::Block { .. })))
         .fetch_all(&mut *connection)
@@ -354,7 +354,7 @@ async fn move_to_dead_letters(
         .bind(ids)
         .bind(event_ids)
         .bind(array(writes, |write| integer(write.attempts)))
-        .bind(array(writes, error_kind))
+        .bind(array(writes, |write| write.kind))
         .bind(array(writes, |write| write.error.as_str()))
         .fetch_all(connection)
         .await?;
@@ -393,10 +393,6 @@ fn array<'a, T>(writes: &[&'a WriteBack], value: impl Fn(&'a WriteBack) -> T) ->
 /// Converts a count to PostgreSQL's `integer`, saturating.
 fn integer(count: u32) -> i32 {
     i32::try_from(count).unwrap_or(i32::MAX)
-}
-
-fn error_kind(write: &WriteBack) -> &'static str {
-    write.kind
 }
 
 fn delay_seconds(write: &WriteBack) -> f64 {
