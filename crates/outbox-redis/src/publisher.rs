@@ -57,10 +57,7 @@ impl RedisPublisher {
         let connection = self.pool.take_for_checking(&self.config).await?;
         let shards = self.cluster_size(&connection).await;
 
-        let mut warnings = Vec::new();
-        if let Some(warning) = self.pool.eviction_warning() {
-            warnings.push(warning.to_owned());
-        }
+        let mut warnings = Vec::from_iter(self.pool.eviction_warning().map(str::to_owned));
         if self.config.wait_aof {
             warnings.extend(timeout(self.config.timeout, sync_warning(&connection)).await.unwrap_or_default());
         }

@@ -9,7 +9,7 @@ mod upkeep;
 mod verifier;
 
 use std::sync::Arc;
-use std::time::{Duration, Instant};
+use std::time::Instant;
 
 use krafka::Kafka;
 use krafka::auth::AuthConfig;
@@ -69,7 +69,9 @@ impl ConnectionManager {
         }
 
         if let Some(broken) = state.session.take() {
-            close_in_background(broken, config.confirm_timeout);
+            // Closing must not delay the replacement. Records in flight have until `limit` to complete.
+            let limit = config.confirm_timeout;
+            tokio::spawn(async move { broken.close(limit).await });
         }
 
         // If another caller's attempt failed while this one waited for the lock, return that error. Otherwise each
@@ -143,9 +145,4 @@ struct ManagerState {
 struct FailedAttempt {
     failed_at: Instant,
     error: PublishError,
-}
-
-/// Closes a broken session without delaying its replacement. Records in flight have until `limit` to complete.
-fn close_in_background(session: Arc<Session>, limit: Duration) {
-    tokio::spawn(async move { session.close(limit).await });
 }

@@ -62,9 +62,8 @@ pub async fn list(
 }
 
 /// The commonest error of either the blocked or the retrying events of one type.
-#[derive(FromRow)]
 #[doc(hidden)]
-#[derive(Debug)]
+#[derive(Debug, FromRow)]
 pub struct CommonError {
     /// The aggregate type.
     #[sqlx(rename = "aggregate_type_bytes", try_from = "LossyText")]

@@ -25,10 +25,8 @@ pub(crate) async fn connect_lasting(connector: &Connector) -> Result<PgConnectio
     let mut connection = Box::pin(connector.connect()).await?;
 
     let setup = Box::pin(disable_idle_timeout(&mut connection, connector));
-    let result = match tokio::time::timeout(SETUP_TIMEOUT, setup).await {
-        Ok(result) => result,
-        Err(_) => Err(sqlx::Error::Io(std::io::ErrorKind::TimedOut.into())),
-    };
+    let result =
+        tokio::time::timeout(SETUP_TIMEOUT, setup).await.unwrap_or_else(|elapsed| Err(sqlx::Error::Io(elapsed.into())));
     result.map_err(|error| store_error("connecting to the database", error))?;
 
     Ok(connection)

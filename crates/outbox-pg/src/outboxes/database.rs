@@ -201,10 +201,7 @@ pub(super) async fn with_timeout<T>(
     limit: Duration,
     call: impl Future<Output = Result<T, StoreError>>,
 ) -> Result<T, StoreError> {
-    match timeout(limit, call).await {
-        Ok(result) => result,
-        Err(_) => {
-            Err(StoreError::new(StoreErrorKind::Unavailable, format!("no response from the database within {limit:?}")))
-        }
-    }
+    timeout(limit, call).await.map_err(|_| {
+        StoreError::new(StoreErrorKind::Unavailable, format!("no response from the database within {limit:?}"))
+    })?
 }

@@ -293,18 +293,16 @@ async fn query_each(
     let statements: Vec<String> = outboxes.iter().map(|outbox| statement_with_place(template, outbox)).collect();
 
     if statements.len() > 1 {
-        match send(connection, &statements.join(" UNION ALL ")).await? {
-            QueryOutcome::Rows(rows) => return Ok(in_order_of(outboxes, rows)),
-            QueryOutcome::Failed(_) => {} // the queries below show which outbox has caused it
+        // After an error, the queries below show which outbox has caused it.
+        if let Ok(rows) = send(connection, &statements.join(" UNION ALL ")).await? {
+            return Ok(in_order_of(outboxes, rows));
         }
     }
 
     let mut results = Vec::new();
     for statement in &statements {
-        results.push(match send(connection, statement).await? {
-            QueryOutcome::Rows(mut rows) => rows.pop().ok_or(sqlx::Error::RowNotFound),
-            QueryOutcome::Failed(error) => Err(error),
-        });
+        let result = send(connection, statement).await?;
+        results.push(result.and_then(|mut rows| rows.pop().ok_or(sqlx::Error::RowNotFound)));
     }
     Ok(results)
 }
@@ -331,26 +329,21 @@ fn place_of(row: &PgRow) -> Option<usize> {
     usize::try_from(place).ok()
 }
 
-/// Runs a query in a transaction of its own. Fails only if the connection has failed.
-async fn send(connection: &mut PgConnection, query: &str) -> Result<QueryOutcome, StoreError> {
+/// Runs a query in a transaction of its own. The outer error means that the connection has failed, and the inner
+/// one that only the query has.
+async fn send(connection: &mut PgConnection, query: &str) -> Result<sqlx::Result<Vec<PgRow>>, StoreError> {
     let begin = without_header(include_str!("sql/probe_begin.sql"));
     let message = format!("{begin};\n{query};\nCOMMIT");
     let error = match connection.fetch_all(sqlx::raw_sql(AssertSqlSafe(message))).await {
-        Ok(rows) => return Ok(QueryOutcome::Rows(rows)),
+        Ok(rows) => return Ok(Ok(rows)),
         Err(error) => error,
     };
 
     // If the rollback works, only the query has failed.
     match connection.execute(sqlx::raw_sql("ROLLBACK")).await {
-        Ok(_) => Ok(QueryOutcome::Failed(error)),
+        Ok(_) => Ok(Err(error)),
         Err(_) => Err(to_store_error(error)),
     }
-}
-
-/// The result of a query on a connection that is still usable.
-enum QueryOutcome {
-    Rows(Vec<PgRow>),
-    Failed(sqlx::Error),
 }
 
 /// Decodes a count. It is never negative, so `unsigned_abs` only changes its type.

@@ -55,10 +55,8 @@ pub(super) fn quick_snapshot(row: &PgRow) -> Result<Option<Snapshot>, CallError>
 }
 
 fn parse_snapshot(text: &str) -> Result<Snapshot, CallError> {
-    match Snapshot::parse(text) {
-        Some(snapshot) => Ok(snapshot),
-        None => Err(StoreError::new(StoreErrorKind::Failed, format!("unreadable snapshot `{text}`")).into()),
-    }
+    Snapshot::parse(text)
+        .ok_or_else(|| StoreError::new(StoreErrorKind::Failed, format!("unreadable snapshot `{text}`")).into())
 }
 
 /// A row of `read_passed_over.sql`: an ordering key whose events a read has skipped.

@@ -39,10 +39,9 @@ impl Connector {
     /// Opens a connection within the connect timeout.
     pub(crate) async fn connect(&self) -> Result<Socket, ConnectError> {
         let after = self.0.timeout;
-        match timeout(after, Box::pin(self.0.open())).await {
-            Ok(result) => result,
-            Err(_) => Err(ConnectError::TimedOut { host: self.peer(), after }),
-        }
+        timeout(after, Box::pin(self.0.open()))
+            .await
+            .map_err(|_| ConnectError::TimedOut { host: self.peer(), after })?
     }
 
     /// Describes the host and the proxy, if any, for error messages.

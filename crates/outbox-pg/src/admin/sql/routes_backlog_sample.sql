@@ -17,7 +17,8 @@ SELECT convert_to(aggregate_type, target) AS aggregate_type_bytes, convert_to(ev
        greatest(extract(epoch FROM now()) - extract(epoch FROM min(created_at) FILTER (
          WHERE isfinite(created_at) AND (aggregate_type, aggregate_id) NOT IN (
                 SELECT aggregate_type, aggregate_id FROM {schema}.retries
-                 WHERE blocked OR next_attempt_at > now() - interval '1 minute' LIMIT $1))), 0)::bigint * 1000000 AS waited,
+                 WHERE blocked OR next_attempt_at > now() - interval '1 minute'
+                 LIMIT $1))), 0)::bigint * 1000000 AS waited,
        (SELECT sampled = pages FROM size) AS is_whole_table
   FROM sample,
        LATERAL (SELECT id, aggregate_type, aggregate_id, event_type, created_at FROM {schema}.events
