@@ -2,7 +2,7 @@
 //!
 //! [`fault_of`] reduces an SDK error to a [`Fault`], which says what happened. [`Service::classify`] maps that to an
 //! error kind, by the error code if it is recognized, and otherwise by the HTTP status. A request sends a batch of
-//! events, each as one *entry*, so a fault concerns either the whole request or one entry.
+//! events, each as one entry, so a fault concerns either the whole request or one entry.
 //!
 //! Only the kinds `Rejected` and `Failed` count against an event. The others make the relay wait or retry.
 

@@ -1,7 +1,7 @@
 //! Groups messages into batches and sends those with bounded concurrency, each until a deadline.
 //!
 //! The SQS and SNS publishers each own a [`Sender`], and give it their service's batch request as a [`Transmit`]. A
-//! batch has up to ten messages for one *target*, which is a queue URL or a topic ARN. Each batch needs one of
+//! batch has up to ten messages for one target, which is a queue URL or a topic ARN. Each batch needs one of
 //! `max_in_flight` request slots. It waits up to `request_timeout` for a slot, and then as long again for the response.
 
 use std::collections::BTreeMap;

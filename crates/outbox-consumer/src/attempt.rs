@@ -1,6 +1,6 @@
 //! Handles one event in a transaction of its own. A failure uses one of the event's attempts.
 //!
-//! The transaction runs the event's chain, and removes the event from the queue. After a *conflict*, which is a
+//! The transaction runs the event's chain, and removes the event from the local queue. After a conflict, which is a
 //! serialization failure or a deadlock, it is retried within the same attempt.
 //!
 //! The futures of these steps are large. `Box::pin` keeps each on the heap, so that it does not inflate its caller's.
@@ -77,7 +77,8 @@ impl<S: Send + Sync + 'static> Attempt<'_, S> {
         }
     }
 
-    /// Calls the chain, removes the event from the queue and commits. Any early return drops `tx`, which rolls it back.
+    /// Calls the chain, removes the event from the local queue and commits. Any early return drops `tx`, which rolls it
+    /// back.
     async fn call_chain_and_commit(
         &self,
         tx: PgTransaction<'static>,

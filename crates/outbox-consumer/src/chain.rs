@@ -145,7 +145,7 @@ pub(crate) struct Wrapper<S> {
 pub(crate) enum WrapperScope {
     /// Each event has its own transaction.
     OneEvent,
-    /// The user has given the wrapper a function that computes a *key* from an event, such as its tenant. Events with
+    /// The user has given the wrapper a function that computes a key from an event, such as its tenant. Events with
     /// equal keys may share a transaction.
     EqualKeys(Box<HaveEqualKeys>),
 }

@@ -15,7 +15,7 @@ use crate::runs::Runs;
 ///
 /// | The handler | Result |
 /// |---|---|
-/// | returns `Ok` | the transaction commits and the event leaves the queue |
+/// | returns `Ok` | the transaction commits and the event leaves the local queue |
 /// | returns an error, panics or times out | rolled back; retried with backoff, and reported as blocked once it has used up its attempts |
 /// | returns the `sqlx` error of a serialization failure or deadlock | rolled back; repeated up to 5 times before it uses an attempt |
 /// | returns the `sqlx` error of a database outage | rolled back; all handlers pause, without using an attempt |

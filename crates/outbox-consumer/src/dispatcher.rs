@@ -1,7 +1,7 @@
 //! The [`Publisher`] through which a consumer's embedded relay calls the handlers.
 //!
 //! The relay reads events from the local queue and "publishes" them here. Each publish call runs one transaction, which
-//! calls the handlers and removes their events from the queue, so the handlers' effects commit exactly once.
+//! calls the handlers and removes their events from the local queue, so the handlers' effects commit exactly once.
 //!
 //! The transaction takes one of two forms:
 //!

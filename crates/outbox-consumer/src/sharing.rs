@@ -1,6 +1,6 @@
 //! Decides whether the handler calls of one event type share transactions, and reports when they cannot.
 //!
-//! A *fallback* is a step back to smaller transactions, for example after a group has failed.
+//! The consumer falls back to smaller transactions, for example after a group has failed.
 
 use std::fmt::Display;
 use std::sync::Arc;

@@ -1,7 +1,7 @@
 //! Begins and commits the handlers' transactions.
 //!
 //! Returning a connection to the pool and beginning the next transaction cost a round trip each. While events follow
-//! each other closely, a commit therefore begins a *spare* transaction in the same message, for the next handler.
+//! each other closely, a commit therefore begins a spare transaction in the same message, for the next handler.
 //!
 //! PostgreSQL's `now()` is the start of the transaction, so a spare's is slightly early. Two rules limit the effect: a
 //! spare expires quickly, and it is used only if it began after every transaction that has committed. Otherwise an

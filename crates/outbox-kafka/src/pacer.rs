@@ -1,10 +1,10 @@
 //! Limits the bytes handed to the client, so that records do not time out behind a quota.
 //!
-//! A broker that enforces a quota *throttles* the client: it accepts a request and then stops reading from the
+//! A broker that enforces a quota throttles the client: it accepts a request and then stops reading from the
 //! connection. If a record's delivery timeout expires after it was written to that connection, the relay retries it and
 //! creates a duplicate. Records therefore wait here instead, where they can still fail as unsent.
 //!
-//! The *send window* is the number of unacknowledged bytes that the client may hold. A publish call reserves space in
+//! The send window is the number of unacknowledged bytes that the client may hold. A publish call reserves space in
 //! it before handing over records, and releases the space once they have their outcomes. The window grows and shrinks
 //! with the recent throughput, so under a quota it adapts to the rate that the broker allows.
 

@@ -1,6 +1,6 @@
 //! The public publisher, which encodes events, sends them on the worker thread and reports their outcomes.
 //!
-//! All records are sent from one thread, the *worker*, which also runs the Kafka client's send loop. A call adds the
+//! All records are sent from one thread, the worker, which also runs the Kafka client's send loop. A call adds the
 //! records of a batch without yielding, so that loop cannot send half of a batch, which could reorder events.
 //!
 //! A publish call encodes its events into *items*: records that each link to the previous item of their aggregate, if

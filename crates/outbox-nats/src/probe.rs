@@ -1,6 +1,6 @@
 //! The health check and stream lookups, which query the JetStream API without publishing an event.
 //!
-//! A stream *captures* a subject if it is configured to store the messages that are published on that subject.
+//! A stream captures a subject if it is configured to store the messages that are published on that subject.
 //!
 //! The publisher calls these functions for its health check, for its warnings about the setup, and to explain a missing
 //! acknowledgement. Publishing does not depend on the API, so a lookup that the API refuses is not an error.

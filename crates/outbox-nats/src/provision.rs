@@ -1,6 +1,6 @@
 //! Looks up, creates or grows one stream, for the `provision` methods of the publisher and the subscriber.
 //!
-//! To *grow* a stream is to raise its size limit.
+//! With `--grow`, provisioning also raises a stream's size limit.
 
 use outbox_core::{BrokerObject, ObjectState, Provision, ProvisionError};
 use tokio::time::Instant;

@@ -23,7 +23,7 @@ use crate::config::NatsConfig;
 use crate::connection::{ConnectionManager, Session};
 use crate::encode::Encoder;
 use crate::error::closed_error;
-use crate::interest::{Interest, Survey};
+use crate::interest::{Interest, Snapshot};
 use crate::ordered::{BatchState, OrderedCall, safety};
 use crate::probe::{self, SubjectCapture};
 use crate::publisher_streams::PublisherStreams;
@@ -102,8 +102,8 @@ impl NatsPublisher {
     /// Returns the same errors as [`Publisher::check`].
     pub async fn discarding_streams(&self) -> Result<Vec<String>, PublishError> {
         let session = self.session().await?;
-        let survey = Survey::take(&session, &self.config, Instant::now() + self.config.connect_timeout).await?;
-        Ok(survey.map(Survey::discarding_streams).unwrap_or_default())
+        let snapshot = Snapshot::take(&session, &self.config, Instant::now() + self.config.connect_timeout).await?;
+        Ok(snapshot.map(Snapshot::discarding_streams).unwrap_or_default())
     }
 
     /// Lists the streams with interest retention whose consumers may not match all of this publisher's subjects. Events
@@ -113,8 +113,8 @@ impl NatsPublisher {
     /// Returns the same errors as [`Publisher::check`].
     pub async fn partly_consumed_streams(&self) -> Result<Vec<String>, PublishError> {
         let session = self.session().await?;
-        let survey = Survey::take(&session, &self.config, Instant::now() + self.config.connect_timeout).await?;
-        Ok(survey.map(Survey::partly_consumed_streams).unwrap_or_default())
+        let snapshot = Snapshot::take(&session, &self.config, Instant::now() + self.config.connect_timeout).await?;
+        Ok(snapshot.map(Snapshot::partly_consumed_streams).unwrap_or_default())
     }
 
     /// Lists the streams that may receive this publisher's events and lack `allow_batched`, which limits each aggregate

@@ -1,6 +1,6 @@
 //! Finds the streams that store a publisher's events, and provisions another if those are not enough.
 //!
-//! A stream *overlaps* a filter if it stores some of the subjects that the filter matches. A stream with the subject
+//! A stream overlaps a filter if it stores some of the subjects that the filter matches. A stream with the subject
 //! `order.placed` overlaps `order.>`, but does not cover it.
 //!
 //! A filter that starts with a wildcard also overlaps the streams of other applications. Two optional settings

@@ -3,8 +3,8 @@
 //! Two optional settings say so: `expected_stream` gives the stream's name, and `stream_subjects` its subjects. Without
 //! them, a new stream gets both from the first token of the topic, as in stream `EVENTS` with subjects `events.>`.
 //!
-//! A *filter* is a subject with wildcards: `*` stands for one token, and `>` for all remaining tokens. The topic
-//! template `events.{event_type}` gives the filter `events.*`. One filter *covers* another if it matches every subject
+//! A filter is a subject with wildcards: `*` stands for one token, and `>` for all remaining tokens. The topic
+//! template `events.{event_type}` gives the filter `events.*`. One filter covers another if it matches every subject
 //! that the other matches.
 
 use outbox_core::ProvisionError;

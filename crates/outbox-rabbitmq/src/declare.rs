@@ -1,6 +1,6 @@
 //! Sends the AMQP requests that look up and create exchanges, queues and bindings, and interprets their refusals.
 //!
-//! In AMQP, a *declare* creates an exchange or a queue if it is missing, and a *passive* declare only looks it up.
+//! In AMQP, a declare creates an exchange or a queue if it is missing, and a passive declare only looks it up.
 
 use std::fmt;
 use std::time::Duration;

@@ -1,6 +1,6 @@
 //! The queue of publish jobs that wait for a channel. All publish calls of one publisher share it.
 //!
-//! - A *worker* is a task that sends jobs on one channel. Workers start on demand, up to the setting `channels`, and
+//! - A worker is a task that sends jobs on one channel. Workers start on demand, up to the setting `channels`, and
 //!   exit when the queue is empty. The queue only counts them.
 //! - A *group* is the jobs that a worker takes and sends together.
 //! - After a failure that concerns only one topic (routing key), that topic is *isolated*: its next job is sent as a

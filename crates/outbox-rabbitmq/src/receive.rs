@@ -1,6 +1,6 @@
 //! Decodes an AMQP delivery into an event, for consumers.
 //!
-//! An AMQP message has fixed *properties*, such as `reply_to`, and a table of *headers* with typed values. An event has
+//! An AMQP message has fixed properties, such as `reply_to`, and a table of headers with typed values. An event has
 //! only headers, so this module flattens both into a list of names and bytes. The message format then reads the event
 //! from that list and the body.
 

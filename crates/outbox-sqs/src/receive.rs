@@ -1,7 +1,7 @@
 //! Decodes an SQS message into an event, for consumers.
 //!
 //! The message may have come through an SNS topic. Unless the subscription uses raw delivery, SNS has then wrapped its
-//! body and attributes in a JSON *envelope*, which is removed first.
+//! body and attributes in a JSON envelope, which is removed first.
 
 use std::collections::BTreeMap;
 

@@ -1,7 +1,7 @@
 //! Classifies the result of a single request into the error kinds that the relay acts on.
 //!
 //! A failure may lie with the event, with its URL or with the whole endpoint. Some results prove which: status 413 says
-//! that this event is too large. Others are *ambiguous*: status 500 can mean a bad event or an outage. The relay
+//! that this event is too large. Others are ambiguous: status 500 can mean a bad event or an outage. The relay
 //! decides those by comparing them with the outcomes of other events.
 
 use outbox_core::ErrorKind;

@@ -3,7 +3,7 @@
 //! Each event is one HTTP request, unless `max_batch_events` is set. All publish calls share `max_in_flight` request
 //! slots. A request that waits for a slot longer than [`TURN_PATIENCE`] fails without being sent.
 //!
-//! The URL is either static or a *template* with placeholders for event fields. An event's *topic* is its URL, with any
+//! The URL is either static or a template with placeholders for event fields. An event's topic is its URL, with any
 //! part that could be secret masked. If an error names a topic, the relay pauses only the events for that URL.
 
 use std::borrow::Cow;

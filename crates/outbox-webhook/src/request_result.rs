@@ -1,7 +1,7 @@
 //! The result of one request, and the error message that describes it.
 //!
 //! A result has two parts. Its `RequestEnd` says how far the request got, from which the publisher derives the error
-//! kind. Its [`Detail`] only adds to the message. Messages name the endpoint by its *origin*, the scheme, host and
+//! kind. Its [`Detail`] only adds to the message. Messages name the endpoint by its origin, the scheme, host and
 //! port, because the rest of the URL may be secret.
 
 use std::error::Error;

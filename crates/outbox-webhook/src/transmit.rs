@@ -4,7 +4,7 @@
 //! a response arrived, which shows whether the endpoint may have received the event.
 //!
 //! The HTTP client reuses connections, and an endpoint may close an idle one just as the next request is in transit.
-//! Such a connection is called *stale*. Its request fails through no fault of the event.
+//! The request on such a stale connection fails through no fault of the event.
 
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
@@ -37,8 +37,9 @@ const READ_FOR_EXCERPT_BYTES: usize = 2 * MAX_EXCERPT_BYTES;
 /// The maximum wait for the response body. It is short, because the status already determines the outcome and the
 /// request still counts towards `max_in_flight`.
 const BODY_TIMEOUT: Duration = Duration::from_secs(1);
-/// A request is resent only if its reused connection closes within this time of the first try. An idle close that raced
-/// with the request is seen within one round trip; a later close is treated as the endpoint's reaction to the request.
+/// A request is resent only if its reused connection closes within this time of the first attempt. An idle close that
+/// raced with the request is seen within one round trip; a later close is treated as the endpoint's reaction to the
+/// request.
 const STALE_CONNECTION_WINDOW: Duration = Duration::from_secs(1);
 /// Added to `connect_timeout` when the transmitter waits for a connection, so that the connector times out first.
 ///

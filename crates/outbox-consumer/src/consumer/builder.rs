@@ -132,7 +132,7 @@ impl<S: Send + Sync + 'static> ConsumerBuilder<S> {
         self
     }
 
-    /// Registers a *batch handler*, which receives the waiting events of `E` together, as a slice. No other handler may
+    /// Registers a batch handler, which receives the waiting events of `E` together, as a slice. No other handler may
     /// be registered for the same event types.
     ///
     /// - **Size.** A slice has up to 250 events and about 1 MiB. A [group size](Self::with_group_size), if set,

@@ -85,7 +85,7 @@ pub(crate) struct Handled {
 pub(crate) enum Removal {
     /// The transaction can commit.
     Removed,
-    /// All the events had already left the queue, so the transaction must roll back.
+    /// All the events had already left the local queue, so the transaction must roll back.
     AlreadyGone,
 }
 

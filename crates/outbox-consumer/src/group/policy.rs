@@ -1,7 +1,7 @@
 //! Limits a replica's groups according to the failures of earlier ones.
 //!
 //! - Suspects get smaller groups, until the one at fault fails alone.
-//! - After groups have contended for locks, they are *serial* for a while: only one runs at a time.
+//! - After groups have contended for locks, they are serial for a while: only one runs at a time.
 
 use std::time::Duration;
 

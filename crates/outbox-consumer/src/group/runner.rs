@@ -64,7 +64,7 @@ impl<'a, S: Send + Sync + 'static> GroupRunner<'a, S> {
         }
     }
 
-    /// Makes as many of `calls` as there is time for, and removes their events from the queue.
+    /// Makes as many of `calls` as there is time for, and removes their events from the local queue.
     async fn call_and_remove(&mut self, calls: &'a [Call]) -> Result<Handled, GroupFailure> {
         let started = Instant::now();
         let mut handled_indexes: Vec<usize> = Vec::new();
@@ -91,7 +91,7 @@ impl<'a, S: Send + Sync + 'static> GroupRunner<'a, S> {
         self.remove(handled_indexes).await
     }
 
-    /// Removes the handled events at `indexes` from the queue.
+    /// Removes the handled events at `indexes` from the local queue.
     async fn remove(&mut self, indexes: Vec<usize>) -> Result<Handled, GroupFailure> {
         let events: Vec<&Envelope> = indexes.iter().map(|&index| &self.group.events[index]).collect();
 

@@ -48,7 +48,7 @@ impl<S: Send + Sync + 'static> GroupTransaction<'_, S> {
         }
     }
 
-    /// Calls the handlers, removes their events from the queue and commits. Any early return rolls `tx` back.
+    /// Calls the handlers, removes their events from the local queue and commits. Any early return rolls `tx` back.
     async fn call_handlers_and_commit(
         &self,
         tx: PgTransaction<'static>,

@@ -1,7 +1,7 @@
 //! Keeps the client's partition counts equal to the cluster's.
 //!
 //! The client assigns a key to a partition by the partition count that it has cached, and never refreshes that count by
-//! itself. To *verify* a topic is to compare that count with the cluster's, and make the client reload it if they
+//! itself. Verifying a topic compares that count with the cluster's, and makes the client reload it if they
 //! differ. The session lists the verified topics. A publish verifies any other, and a background task updates the list.
 
 use std::collections::{HashMap, HashSet};

@@ -1,4 +1,4 @@
-//! Reads and caches the most bytes that a record batch may have in each topic, called the topic's *limit* here.
+//! Reads and caches each topic's size limit for a record batch.
 //!
 //! The client splits a batch that the broker finds too large, so an ordered batch must stay within its topic's limit.
 //!

@@ -4,7 +4,7 @@
 //! rejoins. The process that replaces it would therefore stop the survivors until the crashed member's session expires.
 //!
 //! Kafka lists a crashed member like any other, so the new member watches the group's offsets from outside. A partition
-//! is *stuck* if it has unread records at two checks in a row, and its committed offset has not moved in between. While
+//! is stuck if it has unread records at two checks in a row, and its committed offset has not moved in between. While
 //! a partition is stuck, its member is presumed dead, and the new member waits.
 
 use std::collections::{BTreeSet, HashMap};

@@ -6,7 +6,7 @@
 //! The caller also stores which offsets a batch covers, which `Positions` tracks for each partition.
 //!
 //! Subscribing starts a rebalance, which stops the whole group until the session of any dead member expires. While
-//! another member may be dead, a new one therefore waits before it subscribes. That is its *join delay*.
+//! another member may be dead, a new one therefore delays its join, and subscribes later.
 //!
 //! After any error, the subscriber must leave the group and start a new member. The client may have read past records
 //! that were never committed, and only a new member starts again at the committed offsets.

@@ -1,6 +1,6 @@
 //! The records that are queued together, and the order that they must keep.
 //!
-//! An item's *predecessor* is the previous item of its aggregate.
+//! An item's predecessor is the previous item of its aggregate.
 
 use krafka::producer::DeliveryHandle;
 use outbox_core::{Outcome, PublishError};

@@ -1,7 +1,7 @@
 //! Interrupts messages whose acknowledgements a leader change has lost.
 //!
 //! In a cluster, one server is the leader of each stream. A leader that steps down or crashes does not answer the
-//! messages that it holds, and the connection stays up. The only notice is the *advisory*, a message with which the
+//! messages that it holds, and the connection stays up. The only notice is the advisory, a message with which the
 //! next leader announces its election. If that is denied or lost, the messages time out instead.
 
 use std::sync::Arc;

@@ -1,6 +1,6 @@
 //! Builds and parses the subjects on which a session receives replies. No I/O.
 //!
-//! They all start with the session's *inbox*, a random prefix such as `_INBOX.x1y2`. Next comes the token of the waiter
+//! They all start with the session's inbox, a random prefix such as `_INBOX.x1y2`. Next comes the token of the waiter
 //! that expects the reply:
 //! - `<inbox>.<token>` for a standalone message or a request.
 //! - `<inbox>.<token>-<inbox ID>.<flow>.<gap mode>.<position>.<operation>.$FI` for a message of a batch.

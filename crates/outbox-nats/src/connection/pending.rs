@@ -1,7 +1,7 @@
 //! Matches replies to the messages in flight.
 //!
 //! Before it sends a message, a task [registers](PendingReplies::register) it and gets a [`Waiter`]. The waiter's
-//! *token* is a number that goes into the message's reply subject. The session's reader task delivers each reply to the
+//! token is a number that goes into the message's reply subject. The session's reader task delivers each reply to the
 //! waiter with that token. Permission errors, disconnections and elections carry no token, so they fail every waiter
 //! that they may affect.
 //!

@@ -2,7 +2,7 @@
 //!
 //! If two messages are sent on their own, the second can be stored although the first was rejected. An aggregate's
 //! events can therefore travel together only in a [batch](crate::batch), of which the stream always stores a prefix. A
-//! message outside a batch is called *standalone*. A call has three steps:
+//! message outside a batch is called standalone. A call has three steps:
 //!
 //! 1. The `Planner` puts each event into the batch for its stream, sends it standalone, or defers it to a later call.
 //!    If it is not known whether a subject's stream accepts batches, a *trial* finds out: a batch of one message.

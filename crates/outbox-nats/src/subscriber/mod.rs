@@ -1,7 +1,7 @@
 //! Receives events in order from a durable pull consumer.
 //!
-//! Here, a consumer is JetStream's cursor in a stream. Its *floor* is the stream sequence up to which the server counts
-//! its messages as acknowledged.
+//! Here, a consumer is JetStream's cursor in a stream. Its ack floor is the stream sequence up to which the server
+//! counts its messages as acknowledged.
 //!
 //! [`NatsSubscriber`] connects on demand, and combines three parts:
 //! - `Reader` forms batches without gaps, and acknowledges them.

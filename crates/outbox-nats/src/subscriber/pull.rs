@@ -1,7 +1,7 @@
 //! Pulls messages from a consumer.
 //!
 //! A pull request asks for a number of messages and bytes. The server sends the messages to the request's inbox. If it
-//! sends fewer than requested, it ends the request with a *status message*, which says how many it has left out.
+//! sends fewer than requested, it ends the request with a status message, which says how many it has left out.
 
 use std::time::Duration;
 

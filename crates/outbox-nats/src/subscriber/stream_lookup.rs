@@ -1,6 +1,6 @@
 //! Reads the stream's state for position tracking, and remembers the stream's identity.
 //!
-//! The *identity* is the stream's creation time. The application stores it with its position, and so notices a
+//! The identity is the stream's creation time. The application stores it with its position, and so notices a
 //! recreated stream, whose sequence numbers start again.
 //!
 //! Receiving does not need the permission to read the state. Without it, the state and the identity are `None`.

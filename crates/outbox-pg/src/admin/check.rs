@@ -343,7 +343,7 @@ pub struct TableFacts {
     pub row_security: Vec<String>,
     /// A logical subscription writes into `events`.
     pub is_subscriber: bool,
-    /// `events` has the *doorbell*, the trigger by which inserts wake idle relays. No finding depends on it.
+    /// `events` has the doorbell, the trigger by which inserts wake idle relays. No finding depends on it.
     pub has_doorbell: bool,
     /// Unlogged tables: a crash of the server empties them.
     pub unlogged: Vec<String>,

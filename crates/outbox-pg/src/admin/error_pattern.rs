@@ -1,6 +1,6 @@
 //! Groups error texts that differ only in sizes, IDs or times. Pure.
 //!
-//! A *pattern* is an error text in which each word that contains a digit is replaced by `*`. HTTP status codes and
+//! A pattern is an error text in which each word that contains a digit is replaced by `*`. HTTP status codes and
 //! the host and port of a URL are kept, because they tell causes apart.
 
 /// The words after which a number of three digits is a status code.

@@ -129,7 +129,7 @@ pub async fn last_repair(
 }
 
 /// Like [`replay`], but copies the events into a destination's queue, ahead of its live events. The history keeps them,
-/// and an event that the queue already has from an earlier call is not copied again.
+/// and an event that the destination's queue already has from an earlier call is not copied again.
 ///
 /// # Errors
 /// As for [`replay`].

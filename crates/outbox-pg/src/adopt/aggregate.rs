@@ -50,7 +50,7 @@ pub(super) fn claim_named_columns<'t>(search: &mut Search<'t>) -> NamedColumns<'
     NamedColumns { aggregate_type, aggregate_id }
 }
 
-/// Returns the unclaimed *references*: columns such as `order_id`, which are named after a possible aggregate and whose
+/// Returns the unclaimed references: columns such as `order_id`, which are named after a possible aggregate and whose
 /// values can repeat.
 pub(super) fn unclaimed_references<'t>(search: &Search<'t>) -> Vec<&'t Column> {
     search

@@ -3,7 +3,7 @@
 //! A wrong guess would break the order of an aggregate's events. Without evidence, the ID is therefore the constant
 //! `SINGLE_STREAM`, which keeps all events in order.
 //!
-//! An event type *mentions* an ID if it contains the aggregate's name, as `OrderPaid` does for `order_id`.
+//! An event type mentions an ID if it contains the aggregate's name, as `OrderPaid` does for `order_id`.
 
 use super::aggregate::{AGGREGATE_ID_NAMES, aggregate_in_id_name, unclaimed_references};
 use super::guess::{Evidence, Guess, SINGLE_STREAM};

@@ -1,15 +1,15 @@
 //! Opens the connections to one database, and reuses them.
 //!
-//! A database has an *address*: the hosts in its connection string. A caller takes one of its [`Connections`] with
+//! A database's address is the list of hosts in its connection string. A caller takes one of its [`Connections`] with
 //! `checkout`, and returns it with `keep` if its work succeeded. A connection that is dropped instead is closed.
 //!
-//! The *primary* is the running PostgreSQL instance to which the address leads, and a `ServerId` identifies it. After a
+//! The primary is the running PostgreSQL instance to which the address leads, and a `ServerId` identifies it. After a
 //! failover, the same address leads to another primary. `Connections` notices that when it opens a connection, and then
 //! discards those to the old one.
 //!
 //! A checkout prefers a connection that is warm for the outbox's schema (see `idle`).
 //!
-//! Periodic tasks *take turns*, so that they share one connection instead of each opening its own.
+//! Periodic tasks take turns, so that they share one connection instead of each opening its own.
 
 use std::sync::Arc;
 use std::time::Duration;

@@ -1,6 +1,6 @@
 //! Long-lived connections that keep session state, such as advisory locks. Callers apply timeouts.
 //!
-//! Such state lives in the connection's *backend*, its server process. A transaction pooler shares backends among its
+//! Such state lives in the connection's backend, its server process. A transaction pooler shares backends among its
 //! clients, so the state would be lost or would affect another client. This file therefore also detects a pooler.
 
 use std::time::Duration;

@@ -2,7 +2,7 @@
 //! new connection, the [`Cache`] closes the least recently used idle one.
 //!
 //! A database can hold many outboxes, one in each schema. A connection's server process caches plans and catalog
-//! entries for each schema that it has served. Such a connection is *warm* for that schema, and is reused first.
+//! entries for each schema that it has served. Such a connection is warm for that schema, and is reused first.
 
 use std::collections::{HashSet, VecDeque};
 use std::sync::Arc;

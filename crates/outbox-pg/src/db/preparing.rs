@@ -1,10 +1,10 @@
 //! Decides whether and how calls use prepared statements, from the outcomes of earlier calls. No I/O.
 //!
-//! Behind a transaction pooler, each call can reach another backend. A call that finds its statements there is a *hit*.
-//! One that does not is a *miss*, and must be repeated.
+//! Behind a transaction pooler, each call can reach another backend. A call that finds its statements there is a hit.
+//! One that does not is a miss, and must be repeated.
 //!
 //! 1. Connections are assumed to be direct, until a miss or a change of backend reveals a pooler.
-//! 2. A miss starts a *warm-up*, in which the next few calls prepare whatever their backend lacks.
+//! 2. A miss starts a warm-up, in which the next few calls prepare whatever their backend lacks.
 //! 3. If the pooler refuses `PREPARE`, or misses are too frequent, preparing pauses for ten minutes.
 //!
 //! Capture and consumers bind event data, which needs the driver's statements instead. They prepare those only after

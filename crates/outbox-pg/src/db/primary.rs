@@ -1,7 +1,7 @@
 //! Notices that the database's address has begun to lead to another primary server.
 //!
 //! After a switch-over the old server can keep its connections, and nothing on them shows that it was replaced. Only a
-//! new connection does. A *check* therefore opens a connection, asks the server for its `ServerId`, and closes it.
+//! new connection does. A check therefore opens a connection, asks the server for its `ServerId`, and closes it.
 //!
 //! The owner of each long-lived connection, such as the store or the listener for notifications, has a [`CheckTimer`]
 //! and checks periodically. If a check fails, the owner keeps the connection that it has.

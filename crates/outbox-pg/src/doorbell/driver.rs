@@ -1,7 +1,7 @@
 //! Runs the doorbell's state machine on one listening session, so that an idle relay can sleep instead of polling.
 //!
-//! A producer that cannot take the doorbell lock sends a *commit notification*. A relay that gives the lock up sends a
-//! *release notification*. Notifications slow producers down, so they suit only a low commit rate.
+//! A producer that cannot take the doorbell lock notifies of its commit. A relay that gives the lock up
+//! notifies of that. Notifications slow producers down, so they suit only a low commit rate.
 //!
 //! | State | What the relay does | Input → next state |
 //! |---|---|---|

@@ -16,7 +16,7 @@
 //! A relay has two modes. While it is *awake*, its routes poll. While it *sleeps*, they read only on request, such as
 //! after a notification. To *wake* is to return to polling.
 //!
-//! A requested read can end in two ways. Normally the route reads again until a read is *empty*: it finds no events.
+//! A requested read can end in two ways. Normally the route reads again until a read is empty: it finds no events.
 //! If later commits are known to notify, it stops once a read reaches the end of the table, with or without events.
 //!
 //! # The doorbell argument
@@ -50,7 +50,7 @@
 //!    (F3).
 //! 5. **Every route reads once more after `T`.** That read finds the events that were visible at `T`, by the
 //!    [watermark argument](crate::reader). The relay sleeps only when every route has reported an empty read that
-//!    *started* after `T`, and it disregards the reads that started earlier. A route without buckets has nothing to
+//!    started after `T`, and it disregards the reads that started earlier. A route without buckets has nothing to
 //!    read. If a read finds events, the relay wakes, unless commits are rare and known to notify.
 //! 6. **Every later notification makes the event's owner read.** That read starts after the event is visible (F3).
 //!    - Before each read, a route *announces* its buckets: it tells the doorbell which ones it owns. It also reads

@@ -1,4 +1,4 @@
-//! Decides whether the commit rate is *low*, so that a relay can afford a notification for every commit. No I/O.
+//! Decides whether the commit rate is low, so that a relay can afford a notification for every commit. No I/O.
 //!
 //! Producers notify only while a relay holds the doorbell lock, and PostgreSQL serializes the commits that notify. At a
 //! low rate, a relay keeps the lock and sleeps. At a high rate, it releases the lock, and its routes poll.
@@ -7,7 +7,7 @@
 //!
 //! - While the routes poll, no notifications arrive. If few of their reads find events, the rate has fallen.
 //! - A failed attempt to take the lock shows that a producer was in a transaction.
-//! - *Contention*, a commit that waits for another to notify, shows that notifications are too costly at any rate.
+//! - Contention, a commit that waits for another to notify, shows that notifications are too costly at any rate.
 
 use std::time::Duration;
 

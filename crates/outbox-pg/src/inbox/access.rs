@@ -5,7 +5,7 @@ use sqlx::{Executor as _, PgConnection, PgTransaction};
 use crate::SchemaName;
 use crate::db::{session, statement};
 
-/// Begins a durable transaction that excludes the other replicas' changes to the queue in `schema`.
+/// Begins a durable transaction that excludes the other replicas' changes to the local queue in `schema`.
 pub(super) async fn begin_locked<'a>(
     conn: &'a mut PgConnection,
     schema: &SchemaName,

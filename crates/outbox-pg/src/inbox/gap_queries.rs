@@ -1,6 +1,6 @@
 //! Records, lists and acknowledges a consumer's gaps. `Positions` calls this.
 //!
-//! A gap is *certain* if it is known to have held unread messages, and otherwise only *possible*. It is kept in its
+//! A gap is certain if it is known to have held unread messages, and otherwise only possible. It is kept in its
 //! partition's row of the table `positions`, and each change also gets an entry in the table `audit`.
 //!
 //! If a stream or topic has been recreated, the gap is all the rest of the former one, and its end is unknown. Such a

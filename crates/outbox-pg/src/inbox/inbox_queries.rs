@@ -21,7 +21,7 @@ use crate::db::{session, sqlstate, statement};
 pub struct Known {
     /// What the inbox holds for the ID.
     pub entry: Entry,
-    /// The event of an entry without a fingerprint, if it was found in the queue.
+    /// The event of an entry without a fingerprint, if it was found in the local queue.
     pub queued: Option<QueuedEvent>,
 }
 
@@ -107,7 +107,7 @@ impl InboxQueries {
     }
 }
 
-/// Replaces `{schema}` with the queue's schema, and `{inbox}` with that of the inbox.
+/// Replaces `{schema}` with the local queue's schema, and `{inbox}` with that of the inbox.
 pub(super) fn with_both_schemas(template: &str, queue: &SchemaName, inbox: &SchemaName) -> Arc<str> {
     filled(&queue.sql(template), &[("{inbox}", inbox.quoted())]).into()
 }

@@ -1,7 +1,7 @@
 //! Inserts a batch of received messages into a consumer's local queue. `LocalQueue` calls this.
 //!
-//! One statement takes the queue's lock, records the event IDs in the inbox, and queues the events whose IDs are new.
-//! If the table rejects a value, that statement fails as a whole. The rows are then inserted one at a time. Each
+//! One statement takes the local queue's lock, records the event IDs in the inbox, and queues the events whose IDs are
+//! new. If the table rejects a value, that statement fails as a whole. The rows are then inserted one at a time. Each
 //! rejected row is replaced by a placeholder, which becomes a dead letter instead of reaching a handler.
 //!
 //! The statement can also advance the consumer's positions. The batch's [`Intent`] carries one span per partition.
@@ -15,8 +15,9 @@
 //!
 //! # Timeouts
 //!
-//! The statement sets `lock_timeout` before it waits for the queue's lock. But the server locks a statement's tables
-//! before running any of it, so that wait has no timeout. A [`Mode`] says whether to prevent this or to accept it.
+//! The statement sets `lock_timeout` before it waits for the local queue's lock. But the server locks a statement's
+//! tables before running any of it, so that wait has no timeout. A [`Mode`] says whether to prevent this or to accept
+//! it.
 
 use std::slice;
 use std::sync::Arc;
@@ -35,7 +36,7 @@ use crate::db::{sqlstate, statement};
 
 /// Inserts rows into one local queue.
 pub(super) struct Inserter<'q> {
-    /// The queue's schema.
+    /// The local queue's schema.
     pub(super) schema: &'q SchemaName,
     /// The name under which the inbox records the event IDs.
     pub(super) consumer: &'q str,
@@ -213,7 +214,7 @@ impl Inserter<'_> {
     /// The number of parameters that `start_query` binds.
     const LOCK_PARAMETERS: usize = 1;
 
-    /// Binds the first parameter of every form, which identifies the queue's lock.
+    /// Binds the first parameter of every form, which identifies the local queue's lock.
     fn start_query(&self, sql: &Arc<str>) -> InsertQuery {
         statement::query(AssertSqlSafe(Arc::clone(sql))).bind(self.schema.as_str())
     }
@@ -231,8 +232,9 @@ impl Inserter<'_> {
 /// How the statement is run.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Mode {
-    /// An earlier statement, that of `begin_locked`, takes the queue's lock and sets the timeout, which then covers the
-    /// wait for the tables too. Taking the lock again is harmless. The statement is unnamed, as a pooler requires.
+    /// An earlier statement, that of `begin_locked`, takes the local queue's lock and sets the timeout, which then
+    /// covers the wait for the tables too. Taking the lock again is harmless. The statement is unnamed, as a pooler
+    /// requires.
     LockFirst,
     /// Saves round trips on a connection without a pooler: the statement is prepared once under a name, and takes the
     /// queue's lock by itself. The price is that the wait for the tables has no timeout.
@@ -289,7 +291,7 @@ fn store_one_and_advance_sql(queue: &SchemaName, inbox: &SchemaName) -> Arc<str>
     render(include_str!("sql/queue_store_one.sql"), queue, inbox, &SingleAdvance::sql(queue, consumer_parameter + 1))
 }
 
-/// Fills in the two schemas, and the parts that take the queue's lock, advance the positions and queue the rows.
+/// Fills in the two schemas, and the parts that take the local queue's lock, advance the positions and queue the rows.
 fn render(template: &str, queue: &SchemaName, inbox: &SchemaName, advance: &str) -> Arc<str> {
     let lock = queue.sql(include_str!("sql/queue_lock.sql"));
     let insert = queue.sql(include_str!("sql/queue_insert.sql"));

@@ -222,7 +222,7 @@ mod on_postgres {
         .await;
     }
 
-    /// A slow machine can still leave a gap between checks, so this tries until there is none.
+    /// A slow machine can still leave a long pause between checks, so this repeats until there is none.
     #[tokio::test(flavor = "multi_thread")]
     async fn checks_continue_while_a_handler_blocks_its_thread() {
         let database = require_database("group_blocking");

@@ -1,5 +1,5 @@
 //! The migrations of the tables that a consumer needs beside its local queue. Some are in the schema of the inbox, and
-//! the others in that of the queue.
+//! the others in that of the local queue.
 //!
 //! No table records which of these migrations are applied, because earlier releases and users' own tools have created
 //! the tables without one. A migration counts as applied if the catalogs show the columns that it adds.
@@ -159,7 +159,7 @@ impl ConsumerMigrations {
         script
     }
 
-    /// Returns the SQL that gives the queue's roles their privileges on these tables.
+    /// Returns the SQL that gives the local queue's roles their privileges on these tables.
     #[must_use]
     pub fn grants_sql(&self) -> String {
         self.grants_sql_for(&RoleNames::default())

@@ -57,7 +57,8 @@ impl HandlerPool {
         Ok(Self::from_parts(connector, source, statement_timeout))
     }
 
-    /// Like [`new`](Self::new), for a consumer's intake, which mostly uses [`connect`](Self::connect).
+    /// Like [`new`](Self::new), for the task that receives a consumer's messages, which mostly uses
+    /// [`connect`](Self::connect).
     ///
     /// # Errors
     /// Fails if the connection string is invalid.

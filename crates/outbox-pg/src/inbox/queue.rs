@@ -59,7 +59,8 @@ pub struct LocalQueue {
 }
 
 impl LocalQueue {
-    /// Creates a handle to the queue in `schema`. `inbox` records the received event IDs under the name `consumer`.
+    /// Creates a handle to the local queue in `schema`. `inbox` records the received event IDs under the name
+    /// `consumer`.
     #[must_use]
     pub fn new(inbox: &Inbox, consumer: &str, schema: SchemaName) -> Self {
         let consumer: Arc<str> = consumer.into();
@@ -132,7 +133,7 @@ impl LocalQueue {
 /// position, and then nothing is stored.
 ///
 /// A message whose ID is in the inbox may be a duplicate or a different event. `store_if_new` then stores nothing. The
-/// consumer takes the queue's lock, compares the messages with the `known` entries, and calls `store_at`.
+/// consumer takes the local queue's lock, compares the messages with the `known` entries, and calls `store_at`.
 impl LocalQueue {
     /// Stores the messages whose IDs are new, and advances the positions at which they were read. Returns their number,
     /// or `None` if the batch is discontinuous. A message that is undecodable, or that the table rejects, is stored so
@@ -193,7 +194,7 @@ impl LocalQueue {
         Positions::new(self.schema.clone())
     }
 
-    /// Begins a transaction, and takes the queue's lock until it ends.
+    /// Begins a transaction, and takes the local queue's lock until it ends.
     ///
     /// # Errors
     /// Returns the database error.
@@ -259,9 +260,9 @@ impl LocalQueue {
 /// Decoding messages again.
 ///
 /// A message that cannot be decoded goes through these stages:
-/// 1. It is queued inside a *placeholder* event, which the relay dead-letters.
+/// 1. It is queued inside a placeholder event, which the relay dead-letters.
 /// 2. An operator redrives the placeholder, and the relay tries to deliver it.
-/// 3. The consumer takes the message (an `Undecodable`) out of the queue, decodes it, and stores the resulting
+/// 3. The consumer takes the message (an `Undecodable`) out of the local queue, decodes it, and stores the resulting
 ///    `Delivery`.
 ///
 /// If the message's aggregate is known, its placeholder *waits* there instead, and the relay tries to deliver it.
@@ -300,10 +301,10 @@ impl LocalQueue {
         event.aggregate_type == PLACEHOLDER_TYPE && event.event_type == PLACEHOLDER_TYPE
     }
 
-    /// Removes the oldest redriven messages from the queue, and returns them: at most 500, or about
-    /// `MAX_RECEIVE_BYTES`. `tx` must hold the queue's lock.
+    /// Removes the oldest redriven messages from the local queue, and returns them: at most 500, or about
+    /// `MAX_RECEIVE_BYTES`. `tx` must hold the local queue's lock.
     ///
-    /// Removes nothing once `placeholder`, the event that the relay is trying to deliver, has left the queue.
+    /// Removes nothing once `placeholder`, the event that the relay is trying to deliver, has left the local queue.
     ///
     /// # Errors
     /// Returns the database error.
@@ -331,7 +332,7 @@ impl LocalQueue {
 /// Handling the queued events.
 impl LocalQueue {
     /// Counts the backlog, up to `limit`. A blocked event counts, but its *followers*, the later events of its
-    /// aggregate, do not. Otherwise one aggregate could fill the queue and stop all others.
+    /// aggregate, do not. Otherwise one aggregate could fill the local queue and stop all others.
     ///
     /// A count resumes at the oldest event that the previous one has counted, so followers and deleted rows are not read
     /// again and again. Followers may therefore stay uncounted while they drain.

@@ -1,11 +1,11 @@
 //! The table `replicas`, with which the consumers in one database detect conflicting configurations.
 //!
-//! A *replica* is one process of a consumer. It records two *claims*, and renews them periodically:
+//! A replica is one process of a consumer. It records two *claims*, and renews them periodically:
 //!
 //! - A claim to its subscription. Two consumers with one subscription would each get only some of its messages.
 //! - A claim to the schema of its local queue. Two consumers with one schema would handle each other's events.
 //!
-//! A claim is *refused* while another consumer has a recent claim to the same subscription or schema.
+//! A claim is refused while another consumer has a recent claim to the same subscription or schema.
 //!
 //! The latest claim to a schema is kept, and names its subscriptions. It leads a renamed consumer to its former queue.
 //! The latest expired claim is kept too, and shows which subscriptions a deploy has left behind.

@@ -1,8 +1,9 @@
 //! Recognizes databases in which an outbox may not keep its guarantees: those that span several servers, and those
 //! whose triggers for order at commit are damaged or conflict with the user's own objects.
 //!
-//! Some distributed products are not supported at all. Citus is, if the outbox consists of plain tables on the *coordinator*,
-//! the server that clients connect to. The other servers are *workers*, which hold the tables that Citus *manages*.
+//! Some distributed products are not supported at all. Citus is, if the outbox consists of plain tables on the
+//! coordinator, the server that clients connect to. The other servers are workers, which hold the tables that Citus
+//! manages.
 //!
 //! Citus does not count a plain table as a participant of a transaction. If the transaction also wrote to one worker,
 //! Citus commits that worker first and the coordinator afterwards, and a crash in between keeps the change without its
@@ -153,7 +154,7 @@ pub async fn read(conn: &mut PgConnection, schema: &SchemaName) -> Result<Layout
 
 /// Returns a layout for each schema. Without Citus, that takes two queries.
 pub(crate) async fn read_all(conn: &mut PgConnection, schemas: &[SchemaName]) -> Result<Vec<Layout>, sqlx::Error> {
-    // The *signs* of a product are its version text, and the names of catalogs that only it has.
+    // A product is recognized by its version text, and the names of catalogs that only it has.
     let rows = conn.fetch_all(sqlx::raw_sql(include_str!("sql/server.sql"))).await?;
     let signs = rows.iter().map(|row| row.try_get(0)).collect::<Result<Vec<String>, _>>()?;
     let unsupported = unsupported(&signs);

@@ -61,7 +61,7 @@ const WARN_AFTER: u32 = 3;
 /// The timeout for one step, which deletes a few megabytes or drops one partition.
 const STEP_TIMEOUT: Duration = Duration::from_secs(20);
 
-/// The timeout for creating a partition. That scans the *default partition*, which has the rows for which no partition
+/// The timeout for creating a partition. That scans the default partition, which has the rows for which no partition
 /// existed, and may hold up to 100 GB.
 const SCAN_TIMEOUT: Duration = Duration::from_secs(600);
 
@@ -319,7 +319,7 @@ impl Retention {
         Ok(())
     }
 
-    /// Begins a transaction with `limit` as its statement timeout, and takes the *maintenance lock*. That advisory lock
+    /// Begins a transaction with `limit` as its statement timeout, and takes the advisory lock that
     /// lets only one relay at a time change the history's partitions.
     async fn begin_locked(&self, conn: &mut PgConnection, limit: Duration) -> Result<(), RunError> {
         conn.execute(sqlx::raw_sql(AssertSqlSafe(self.begin.sql(limit)))).await?;
@@ -416,8 +416,8 @@ enum RunError {
     Rejected(String),
     /// The server could not be reached, or did not respond in time.
     Unavailable(String),
-    /// Another session holds the maintenance lock. That session's relay may crash or have crashed before finishing the
-    /// work, so this run must be retried.
+    /// Another session holds the lock on the partitions. That session's relay may crash or have crashed before
+    /// finishing the work, so this run must be retried.
     Busy,
 }
 

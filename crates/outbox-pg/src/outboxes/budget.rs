@@ -38,8 +38,8 @@ const IDLE_TIMEOUT: Duration = Duration::from_secs(30);
 ///
 /// - Databases that failed last time get at most half of the short connections.
 /// - Up to half of the work connections each listen to one database.
-/// - Each database is *guaranteed* one running store call. Its further calls and its listening connection go *beyond
-///   the guarantee*, and all of those together get at most three quarters of the work connections. A slow database
+/// - Each database is guaranteed one running store call. The further calls and the listening connections of all
+///   databases together get at most three quarters of the work connections. A slow database
 ///   therefore cannot take them all.
 #[derive(Debug, Clone)]
 pub struct Budget {

@@ -4,7 +4,7 @@
 //!
 //! - The relay of each outbox gets its store from here. Before each call, that store waits until the limits of its
 //!   outbox, of this database and of the process all allow another connection.
-//! - Other queries, such as those that look for work, run on a *short connection*: one that is borrowed for a single
+//! - Other queries, such as those that look for work, run on a connection that is borrowed for a single
 //!   call, from the part of the budget that is set aside for that.
 
 use std::sync::Arc;
@@ -139,7 +139,8 @@ impl Database {
         FailoverDetector::new(&self.connections, &self.budget)
     }
 
-    /// Runs `call` on a short connection, with `limit` as its timeout. The connection is reused only if it succeeds.
+    /// Runs `call` on a connection for brief queries, with `limit` as its timeout. The connection is reused only if it
+    /// succeeds.
     ///
     /// `expectation` says whether the database may hang.
     pub(super) async fn with_short_connection<T>(

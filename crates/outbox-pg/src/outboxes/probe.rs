@@ -1,10 +1,10 @@
-//! *Probes* outboxes: finds out whether they have work, without running a relay for them.
+//! Probes outboxes: finds out whether they have work, without running a relay for them.
 //!
 //! A task that watches a database calls [`probe`] with a batch of its outboxes. That takes three steps:
 //!
 //! 1. The catalogs show which outboxes exist and can be read.
-//! 2. A *quick* probe confirms that those that are expected to be empty still are.
-//! 3. A *full* probe counts the events of all others. It also looks for their *owners*: the relays, in any process,
+//! 2. A quick probe confirms that those that are expected to be empty still are.
+//! 3. A full probe counts the events of all others. It also looks for their owners: the relays, in any process,
 //!    that have a lease on them.
 //!
 //! Each step is one query for all its outboxes. If that query fails in step 2 or 3, it is repeated for each outbox.
@@ -187,7 +187,8 @@ pub struct Backlog {
     pub blocked: u64,
     /// Dead letters.
     pub dead_letters: u64,
-    /// How many other busy outboxes share this outbox's process. *Busy* means having published repeatedly of late.
+    /// How many other busy outboxes share this outbox's process. An outbox is busy if it has published repeatedly of
+    /// late.
     ///
     /// It is used to move outboxes to processes with fewer. If several processes serve this outbox, it is the lowest of
     /// their numbers. `None` unless this outbox is busy itself.

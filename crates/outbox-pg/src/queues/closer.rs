@@ -3,7 +3,7 @@
 //! A leftover's destination gets its events directly only after the leftover has been closed to copies. That takes two
 //! transactions:
 //!
-//! 1. A *recount* refreshes the numbers of events, and blocks nobody.
+//! 1. A recount refreshes the numbers of events, and blocks nobody.
 //! 2. If a leftover is empty or nearly so, a *closing* blocks new copies, counts again and closes it.
 //!
 //! Each reports to the `Tracker`. An acquisition can report newer leftovers in the meantime. A report therefore names

@@ -5,7 +5,7 @@
 //! queue accepts copies only while it is active, which the `handover` module decides.
 //!
 //! A failover to an asynchronous replica can lose a copy that was acknowledged while keeping its original. The copier
-//! therefore remembers its recent copies, and the server that has them. When it reaches another server, it *restores*
+//! therefore remembers its recent copies, and the server that has them. When it reaches another server, it restores
 //! them: it makes them again there, before any new copy and before an original is deleted. A server is identified by
 //! its start time.
 

@@ -6,12 +6,12 @@
 //!
 //! 1. The queue becomes a *leftover*: it exists, but is no longer configured.
 //! 2. The relay goes on copying the destination's events into it, behind the older ones.
-//! 3. Once it is empty, the relay *closes* it to copies, and sends directly from then on.
+//! 3. Once it is empty, the relay closes it to copies, and sends directly from then on.
 //!
 //! If the destination has been renamed too, the relay cannot copy into the leftover. It then holds the routes to that
 //! destination, pausing them until the leftover is empty. If the destination is gone, no route has to wait.
 //!
-//! Relays with different routes or queues never run side by side: one configuration is *in force*, and relays with
+//! Relays with different routes or queues never run side by side: one configuration is in force, and relays with
 //! another are on standby. A relay learns which applies to it in each acquisition of buckets. It finds the leftovers in
 //! that same transaction, and so before it sends anything.
 

@@ -1,6 +1,6 @@
 //! The outbox's record of its queues, as JSON in the column `config_in_force.queues`.
 //!
-//! A queue has its destination's name. The record says which queues are *active*, so that relays may copy events into
+//! A queue has its destination's name. The record says which queues are active, so that relays may copy events into
 //! them. It also remembers the queues of earlier configurations, whose events a route must not overtake.
 //!
 //! The table's one row describes the routes that currently run, and identifies them by a fingerprint. Setting up the

@@ -8,7 +8,7 @@
 //! - Recovery from a crash keeps the start time, but replaces all of the server's background processes.
 //! - `setval` lowers the sequence's value.
 //! - Any other reset changes the *epoch files*: the paths on disk of the sequence and of `config_in_force`. A path has
-//!   the database's OID, so it differs in a recreated database. It ends in a *file node*, which is new after a restore,
+//!   the database's OID, so it differs in a recreated database. It ends in a file node, which is new after a restore,
 //!   `TRUNCATE` or `RESTART`. `config_in_force` stands for the tables of leases, which are truncated with it.
 //!
 //! Every transaction that reads events compares the epoch files too, in [`Epoch::verify_files`].

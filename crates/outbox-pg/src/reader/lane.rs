@@ -18,19 +18,19 @@ use tokio::time::Instant;
 
 use crate::db::fence::ServerFence;
 use crate::db::session::Sessions;
+use crate::reader::context::{ReadContext, bigint};
 use crate::reader::matching::Matching;
 use crate::reader::planner::{Plan, ReadInputs};
 use crate::reader::quick::{self, Quick};
 use crate::reader::refill::{self, Refill};
 use crate::reader::scope::SendScope;
-use crate::reader::source::{Source, bigint};
 use crate::reader::state::ReadState;
 use crate::reader::statements::ReadSql;
 use crate::reader::{sampled, sweep};
 
 /// The reader of one route.
 pub(crate) struct PgLane {
-    source: Source,
+    context: ReadContext,
     state: ReadState,
     send_scope: SendScope,
 }
@@ -47,7 +47,7 @@ impl PgLane {
         send_scope: SendScope,
     ) -> Self {
         Self {
-            source: Source { sessions, sql, matching, buckets, max_payload: i64::MAX },
+            context: ReadContext { sessions, sql, matching, buckets, max_payload: i64::MAX },
             state: ReadState::new(fence, Instant::now()),
             send_scope,
         }
@@ -61,24 +61,24 @@ impl PgLane {
         max_bytes: usize,
         unwanted: &Unwanted,
     ) -> Result<ReadBatch, StoreError> {
-        let Self { source, state, .. } = self;
+        let Self { context, state, .. } = self;
         let inputs = ReadInputs {
             max_events,
             max_bytes,
             unwanted,
-            is_filtered: source.is_filtered(),
+            is_filtered: context.is_filtered(),
             watermark_lag: state.watermark_lag(),
         };
 
         let plan = state.planner.plan(inputs, &state.read_limit, || state.cursor.quick_bounds(), Instant::now());
         let sampled_plan = match plan {
             Plan::Sampled(sampled_plan) => sampled_plan,
-            Plan::Quick(bounds, limits) => match quick::read(source, state, &bounds, limits).await? {
+            Plan::Quick(bounds, limits) => match quick::read(context, state, &bounds, limits).await? {
                 Quick::Complete(batch) => return Ok(batch),
                 Quick::Discarded => state.planner.plan_sampled(inputs, &state.read_limit),
             },
         };
-        sampled::read(source, state, sampled_plan).await
+        sampled::read(context, state, sampled_plan).await
     }
 }
 
@@ -95,7 +95,7 @@ impl Lane for PgLane {
             ReadScope::Forward => self.read_new_events(max_events, max_bytes, &request.unwanted).await?,
             ReadScope::Keys { keys, after, through } => {
                 let requested = Refill { keys: &keys, after, through, max_events, max_bytes };
-                refill::read(&self.source, &mut self.state, requested).await?
+                refill::read(&self.context, &mut self.state, requested).await?
             }
         };
 
@@ -106,16 +106,16 @@ impl Lane for PgLane {
     }
 
     async fn sweep(&mut self, after: i64) -> Result<SweepPage, StoreError> {
-        sweep::next_page(&self.source, &mut self.state, after).await
+        sweep::next_page(&self.context, &mut self.state, after).await
     }
 
     fn limit_event_bytes(&mut self, max_bytes: usize) {
-        self.source.max_payload = bigint(max_bytes);
+        self.context.max_payload = bigint(max_bytes);
     }
 
     /// Sets the buckets to read. `gained` are those among them that another relay may have owned until now.
     fn set_buckets(&mut self, buckets: Buckets, gained: Buckets) {
-        self.source.buckets = buckets;
+        self.context.buckets = buckets;
 
         // Earlier reads have filtered out the events of the gained buckets, so scan the table again from the start.
         if !gained.is_empty() {

@@ -2,7 +2,7 @@
 //!
 //! - [`ReadLimit`] makes reads smaller and gives them more time after a timeout.
 //! - [`ScanRange`] limits how many IDs one read scans, so that it ends even if it finds few events. Most rows can be
-//!   other routes' events, or *dead*: deleted, but not yet vacuumed.
+//!   other routes' events, or dead: deleted, but not yet vacuumed.
 //!
 //! The range counts from the cursor, so a stalled watermark cannot stop progress. After a read that reaches no limit,
 //! the cursor moves at least to the low watermark. Using the highest visible ID would cost another statement, and could
@@ -115,7 +115,7 @@ const SLOW: Duration = Duration::from_secs(1);
 const SHORT_DIVISOR: u32 = 10;
 
 /// The ID range of one read. `LIMIT` does not bound a scan over dead rows or other routes' events. The range grows
-/// while reads are fast, so large sequence gaps take few reads.
+/// while reads are fast, so large holes in the IDs take few reads.
 #[derive(Debug)]
 pub(crate) struct ScanRange {
     /// The number of IDs.

@@ -5,7 +5,7 @@
 //! form that works on any.
 //!
 //! The reader must also notice a crash of the server, after which event IDs can be used again. A crash replaces all
-//! background processes, so a statement can list them as a *crash check*.
+//! background processes, so a statement can list them to check for one.
 
 use sqlx::postgres::PgRow;
 use sqlx::{AssertSqlSafe, Executor as _, Row as _};

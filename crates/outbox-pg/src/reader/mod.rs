@@ -4,8 +4,8 @@
 //! reader that only asked for IDs above the last one it had seen would skip that event. A lane therefore keeps two
 //! positions, both initially zero:
 //!
-//! - The *cursor* is the ID up to which the lane has scanned the table.
-//! - The *low watermark* is the ID at or below which no new event can appear, except from a long writer (step 7).
+//! - The cursor is the ID up to which the lane has scanned the table.
+//! - The low watermark is the ID at or below which no new event can appear, except from a long writer (step 7).
 //!
 //! A *forward read* returns one page of events in ID order, starting above the lower of the two. The part of it at or
 //! below the cursor is the *look-back*. A *sampled read* lists the server's locks, which is slow, and can advance the
@@ -15,8 +15,8 @@
 //!
 //! # The watermark argument
 //!
-//! This section shows that no committed event is skipped. A *writer* is a transaction that inserts into `events`, and
-//! a *lock holder* is a transaction that holds `RowExclusiveLock` on that table.
+//! This section shows that no committed event is skipped. A writer is a transaction that inserts into `events`, and
+//! a lock holder is a transaction that holds `RowExclusiveLock` on that table.
 //!
 //! ## PostgreSQL facts
 //!
@@ -104,6 +104,7 @@
 //! `sampled` make its database calls. `cursor::tests` checks the invariant against a model of the server, and shows
 //! that each order in step 6 loses events, as does a quick read that moves the watermark or ignores a long writer.
 
+mod context;
 mod cursor;
 mod epoch;
 pub(crate) mod lane;
@@ -119,7 +120,6 @@ mod rows;
 mod sampled;
 pub(crate) mod scope;
 mod sizing;
-mod source;
 mod state;
 pub(crate) mod statements;
 mod sweep;

@@ -1,7 +1,7 @@
-//! Decodes the rows of one read into a *page*: the events that fit into the read's row and byte limits.
+//! Decodes the rows of one read into a page: the events that fit into the read's row and byte limits.
 //!
 //! The server applies the byte limit, and marks each row with a [`Fit`]. It returns a row that exceeds the limit
-//! without its payload and headers. The page is then *truncated*: it ends before that row, and a later read fetches it.
+//! without its payload and headers. The page is then truncated before that row, and a later read fetches it.
 
 use futures_util::TryStreamExt as _;
 use outbox_core::Claimed;

@@ -140,7 +140,7 @@ impl Planner {
                 }
             }
             RowSelection::Own => RangeKind::Normal,
-            // Cross a gap in the IDs with the normal range. On a slow link the short one never grows, so it would take
+            // Cross a hole in the IDs with the normal range. On a slow link the short one never grows, so it would take
             // very many reads.
             RowSelection::OwnExceptUnwanted if self.last_read == LastRead::PossibleGap => RangeKind::Normal,
             RowSelection::OwnExceptUnwanted => RangeKind::Short,
@@ -171,7 +171,7 @@ impl Planner {
             ReadEnd::RangeLimit(_) => {
                 self.adapt_range(plan.range, outcome.elapsed);
 
-                // Skipped events show that the range has rows, and so is no gap.
+                // Skipped events show that the range has rows, and so is no hole.
                 self.last_read =
                     if outcome.has_skipped_unwanted { LastRead::Inconclusive } else { LastRead::PossibleGap };
             }
@@ -210,7 +210,7 @@ impl Planner {
 enum LastRead {
     /// It caught up, and returned few events.
     LowRate,
-    /// It scanned its whole range without skipping an unwanted event, so it may be crossing a large gap in the IDs.
+    /// It scanned its whole range without skipping an unwanted event, so it may be crossing a large hole in the IDs.
     PossibleGap,
     /// It allows no shortcut: it found many events, skipped unwanted ones or has not succeeded. Also the initial value.
     Inconclusive,
@@ -346,7 +346,7 @@ mod tests {
         assert!(plan(&planner, &none, 100, now).is_none());
     }
 
-    /// A range that grew over a gap may hold too many rows to scan within the timeout, however often it is tried.
+    /// A range that grew over a hole may hold too many rows to scan within the timeout, however often it is tried.
     #[test]
     fn failed_read_is_repeated_with_the_narrowest_range() {
         let now = Instant::now();

@@ -6,12 +6,12 @@ use outbox_core::{Claimed, ReadBatch, StoreError};
 use tokio::time::Instant;
 
 use crate::db::session::CallError;
+use crate::reader::context::{ReadContext, row_ids};
 use crate::reader::cursor::QuickBounds;
 use crate::reader::limits::BASE_TIMEOUT;
 use crate::reader::page::{Page, PageEnd};
 use crate::reader::plans::QuickLimits;
 use crate::reader::rows;
-use crate::reader::source::{Source, row_ids};
 use crate::reader::state::ReadState;
 
 /// The result of a quick read.
@@ -24,13 +24,14 @@ pub(super) enum Quick<T> {
 
 /// Makes a quick read, and advances the cursor if it is complete. Cancel safe.
 pub(super) async fn read(
-    source: &Source,
+    context: &ReadContext,
     state: &mut ReadState,
     bounds: &QuickBounds,
     limits: QuickLimits,
 ) -> Result<Quick<ReadBatch>, StoreError> {
     state.planner.record_quick_start();
-    let fetched = source.sessions.within("reading events", BASE_TIMEOUT, fetch(source, state, bounds, limits)).await?;
+    let fetched =
+        context.sessions.within("reading events", BASE_TIMEOUT, fetch(context, state, bounds, limits)).await?;
     let Quick::Complete(events) = fetched else { return Ok(Quick::Discarded) };
 
     state.planner.record_quick_success(events.len());
@@ -43,24 +44,24 @@ pub(super) async fn read(
 
 /// Makes the database call, and decides whether its rows can be used.
 async fn fetch(
-    source: &Source,
+    context: &ReadContext,
     state: &mut ReadState,
     bounds: &QuickBounds,
     limits: QuickLimits,
 ) -> Result<Quick<Vec<Claimed>>, CallError> {
-    let mut session = source.sessions.open().await?;
+    let mut session = context.sessions.open().await?;
     let crash_check = state.epoch.crash_check_for(&session);
     let sent_at = Instant::now();
-    let rows = source
+    let rows = context
         .sql
         .prepared
-        .quick_read(&mut session, crash_check, bounds, limits, &source.matching, source.buckets)
+        .quick_read(&mut session, crash_check, bounds, limits, &context.matching, context.buckets)
         .await?;
 
     // There is always a row, even without events, and each one also describes the server. If that has restarted or is a
     // replica, the read fails and the connection is closed. Otherwise the connection returns to the pool.
     let first = rows.first().ok_or(sqlx::Error::RowNotFound)?;
-    let server = state.epoch.verify_and_record(&source.sql.schema, first, sent_at)?;
+    let server = state.epoch.verify_and_record(&context.sql.schema, first, sent_at)?;
     session.keep();
 
     let snapshot = rows::quick_snapshot(first)?;

@@ -7,9 +7,9 @@ use tokio::time::Instant;
 
 use crate::db::session::CallError;
 use crate::db::statement;
+use crate::reader::context::{PgQuery, ReadContext, bigint, row_ids, signed_keys};
 use crate::reader::cursor::Cursor;
 use crate::reader::limits::{BASE_TIMEOUT, ScanProgress};
-use crate::reader::source::{PgQuery, Source, bigint, row_ids, signed_keys};
 use crate::reader::state::ReadState;
 
 /// The maximum number of rows that one refill scans. Such a scan takes tens of milliseconds.
@@ -27,7 +27,7 @@ pub(super) struct Refill<'a> {
 
 /// Reads the first page of the requested events. This does not affect where reads of new events start.
 pub(super) async fn read(
-    source: &Source,
+    context: &ReadContext,
     state: &mut ReadState,
     requested: Refill<'_>,
 ) -> Result<ReadBatch, StoreError> {
@@ -38,7 +38,7 @@ pub(super) async fn read(
 
     let timeout = state.read_limit.timeout();
     let started = Instant::now();
-    let result = source.sessions.within("rereading events", timeout, fetch(source, state, limited)).await;
+    let result = context.sessions.within("rereading events", timeout, fetch(context, state, limited)).await;
 
     match &result {
         Ok(fetched) => {
@@ -65,29 +65,29 @@ struct Fetched {
 }
 
 /// Makes the database calls.
-async fn fetch(source: &Source, state: &mut ReadState, refill: Refill<'_>) -> Result<Fetched, CallError> {
-    let mut session = source.sessions.open().await?;
+async fn fetch(context: &ReadContext, state: &mut ReadState, refill: Refill<'_>) -> Result<Fetched, CallError> {
+    let mut session = context.sessions.open().await?;
     let connection = session.connection();
 
     // Opening the transaction transfers little data, so it keeps the base timeout even when slow reads have extended
     // the overall one.
-    source.sessions.within("rereading events", BASE_TIMEOUT, source.begin(connection, state)).await?;
+    context.sessions.within("rereading events", BASE_TIMEOUT, context.begin(connection, state)).await?;
     state.read_limit.record_response();
 
-    let query = events_query(source, &state.cursor, refill);
-    let page = source.fetch_at_least_one(connection, query, refill.max_events).await?;
+    let query = events_query(context, &state.cursor, refill);
+    let page = context.fetch_at_least_one(connection, query, refill.max_events).await?;
     let covered_through = match page.stopped_at() {
         Some(id) => id,
-        None => last_scanned_id(source, connection, refill).await?,
+        None => last_scanned_id(context, connection, refill).await?,
     };
 
     session.commit().await?;
     Ok(Fetched { events: page.events, covered_through })
 }
 
-fn events_query(source: &Source, cursor: &Cursor, refill: Refill<'_>) -> PgQuery<'static> {
+fn events_query(context: &ReadContext, cursor: &Cursor, refill: Refill<'_>) -> PgQuery<'static> {
     let bounds = cursor.refill_bounds(refill.after);
-    let query = statement::query(AssertSqlSafe(&*source.reads().refill))
+    let query = statement::query(AssertSqlSafe(&*context.reads().refill))
         .bind(bounds.after)
         .bind(bounds.excluded)
         .bind(bigint(refill.max_events))
@@ -96,18 +96,18 @@ fn events_query(source: &Source, cursor: &Cursor, refill: Refill<'_>) -> PgQuery
         .bind(signed_keys(refill.keys))
         .bind(MAX_SCANNED_ROWS);
 
-    source.bind_filter(query)
+    context.bind_filter(query)
 }
 
 /// Returns the ID at which a refill ended if its page was not full: after [`MAX_SCANNED_ROWS`] rows, or else at the end
 /// of its range.
 async fn last_scanned_id(
-    source: &Source,
+    context: &ReadContext,
     connection: &mut PgConnection,
     refill: Refill<'_>,
 ) -> Result<i64, sqlx::Error> {
     let offset_of_last_row = MAX_SCANNED_ROWS - 1;
-    let last_row: Option<i64> = statement::query_scalar(AssertSqlSafe(&*source.sql.refill_end))
+    let last_row: Option<i64> = statement::query_scalar(AssertSqlSafe(&*context.sql.refill_end))
         .bind(refill.after)
         .bind(refill.through)
         .bind(offset_of_last_row)

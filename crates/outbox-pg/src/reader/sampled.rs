@@ -13,13 +13,13 @@ use tokio::time::Instant;
 
 use crate::db::session::{CallError, Session};
 use crate::db::statement;
+use crate::reader::context::{PgQuery, ReadContext, bigint, row_ids, signed_keys};
 use crate::reader::cursor::{Bounds, ReadEnd};
 use crate::reader::limits::BASE_TIMEOUT;
 use crate::reader::page::{Page, PageEnd};
 use crate::reader::planner::{RowSelection, SampledOutcome, SampledPlan};
 use crate::reader::rows::{self, PassedOver};
 use crate::reader::sizing::Sizing;
-use crate::reader::source::{PgQuery, Source, bigint, row_ids, signed_keys};
 use crate::reader::state::ReadState;
 use crate::reader::watermark::Snapshot;
 
@@ -27,13 +27,13 @@ use crate::reader::watermark::Snapshot;
 ///
 /// Cancel safe: the cursor moves only after the last `.await`.
 pub(super) async fn read(
-    source: &Source,
+    context: &ReadContext,
     state: &mut ReadState,
     plan: SampledPlan<'_>,
 ) -> Result<ReadBatch, StoreError> {
     let started = Instant::now();
     let timeout = state.read_limit.timeout();
-    let result = source.sessions.within("reading events", timeout, fetch(source, state, plan)).await;
+    let result = context.sessions.within("reading events", timeout, fetch(context, state, plan)).await;
 
     match &result {
         Ok(fetched) => {
@@ -71,17 +71,17 @@ struct Fetched {
 }
 
 /// Makes the database calls.
-async fn fetch(source: &Source, state: &mut ReadState, plan: SampledPlan<'_>) -> Result<Fetched, CallError> {
-    let mut session = source.sessions.open().await?;
+async fn fetch(context: &ReadContext, state: &mut ReadState, plan: SampledPlan<'_>) -> Result<Fetched, CallError> {
+    let mut session = context.sessions.open().await?;
 
     // Taking the sample and opening the snapshot transfer little data, so they keep the base timeout even when slow
     // reads have extended the overall one.
     let snapshot =
-        source.sessions.within("reading events", BASE_TIMEOUT, sample_and_begin(source, state, &mut session)).await?;
+        context.sessions.within("reading events", BASE_TIMEOUT, sample_and_begin(context, state, &mut session)).await?;
     state.read_limit.record_response();
 
     let bounds = state.cursor.sampled_bounds(&snapshot, plan.max_ids);
-    let scan = Scan { source, bounds: &bounds, plan };
+    let scan = Scan { context, bounds: &bounds, plan };
     let page = scan.fetch_page(session.connection(), &mut state.sizing).await?;
     let end = match page.end {
         PageEnd::Full => ReadEnd::PageLimit,
@@ -95,29 +95,29 @@ async fn fetch(source: &Source, state: &mut ReadState, plan: SampledPlan<'_>) ->
 
 /// Takes a sample and gives it to the cursor. The same round trip then opens the transaction for the read.
 async fn sample_and_begin(
-    source: &Source,
+    context: &ReadContext,
     state: &mut ReadState,
     session: &mut Session<'_>,
 ) -> Result<Snapshot, CallError> {
     let crash_check = state.epoch.crash_check_for(session);
     let sent_at = Instant::now();
-    let rows = source.sql.prepared.sample_and_begin(session, crash_check, &source.sql.begin).await?;
+    let rows = context.sql.prepared.sample_and_begin(session, crash_check, &context.sql.begin).await?;
     let [sample_row, begin_row] = rows.as_slice() else { return Err(sqlx::Error::RowNotFound.into()) };
 
     // This fails if the server has restarted or the outbox was reset, which makes the cursor invalid.
-    let server = state.epoch.verify_and_record(&source.sql.schema, sample_row, sent_at)?;
+    let server = state.epoch.verify_and_record(&context.sql.schema, sample_row, sent_at)?;
 
     let writers = rows::lock_holders(sample_row)?;
     let now = Instant::now();
     state.planner.record_sample(now);
     state.cursor.add_sample(server.sequence, writers, now);
 
-    source.finish_begin(session.connection(), begin_row, state).await
+    context.finish_begin(session.connection(), begin_row, state).await
 }
 
 /// The statements that run in the read's snapshot.
 struct Scan<'a> {
-    source: &'a Source,
+    context: &'a ReadContext,
     bounds: &'a Bounds,
     plan: SampledPlan<'a>,
 }
@@ -137,15 +137,15 @@ impl Scan<'_> {
         }
 
         let page =
-            self.source.fetch_at_least_one(connection, self.query(Sizing::RunningTotal), self.plan.max_events).await?;
+            self.context.fetch_at_least_one(connection, self.query(Sizing::RunningTotal), self.plan.max_events).await?;
         *sizing = Sizing::after_running_total(&page, self.plan.max_row_bytes());
         Ok(page)
     }
 
     fn query(&self, sizing: Sizing) -> PgQuery<'_> {
         let statements = match self.plan.rows {
-            RowSelection::All => &self.source.sql.unfiltered,
-            RowSelection::Own | RowSelection::OwnExceptUnwanted => &self.source.sql.filtered,
+            RowSelection::All => &self.context.sql.unfiltered,
+            RowSelection::Own | RowSelection::OwnExceptUnwanted => &self.context.sql.filtered,
         };
         let (sql, byte_limit) = match sizing {
             Sizing::EqualParts => (&statements.forward, self.plan.max_row_bytes()),
@@ -164,7 +164,7 @@ impl Scan<'_> {
             RowSelection::Own | RowSelection::OwnExceptUnwanted => {
                 // Both use the same statement. With `Own`, there are no unwanted keys.
                 let unwanted = self.plan.unwanted;
-                let query = self.source.matching.bind(query, self.source.buckets);
+                let query = self.context.matching.bind(query, self.context.buckets);
                 query.bind(unwanted.above).bind(signed_keys(&unwanted.keys))
             }
         }
@@ -186,7 +186,7 @@ impl Scan<'_> {
         let after = self.bounds.after.max(unwanted.above);
         let through = page.stopped_at().unwrap_or(self.bounds.through);
 
-        statement::query_as(AssertSqlSafe(&*self.source.sql.passed_over))
+        statement::query_as(AssertSqlSafe(&*self.context.sql.passed_over))
             .bind(after)
             .bind(through)
             .bind(signed_keys(&unwanted.keys))

@@ -15,8 +15,8 @@ pub(crate) struct SendScope {
 }
 
 /// Every backfill of a queue gives an event the same row ID, so a broker would drop a second one as a repeat of the
-/// first. But a backfill pauses the queue, after which each relay opens a new lane. The keys of backfilled events
-/// therefore include the lane's ID, at the price of duplicates if another relay takes over.
+/// first. But a backfill pauses the destination's queue, after which each relay opens a new lane. The keys of
+/// backfilled events therefore include the lane's ID, at the price of duplicates if another relay takes over.
 struct Backfill {
     /// Backfilled events have lower row IDs.
     first_live_id: i64,

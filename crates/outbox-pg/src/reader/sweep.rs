@@ -9,9 +9,9 @@ use tokio::time::Instant;
 
 use crate::db::session::CallError;
 use crate::db::statement;
+use crate::reader::context::{ReadContext, bigint};
 use crate::reader::limits::ScanProgress;
 use crate::reader::rows::SweepRow;
-use crate::reader::source::{Source, bigint};
 use crate::reader::state::ReadState;
 
 /// The timeout for one page, which has only IDs and keys.
@@ -21,7 +21,11 @@ const PAGE_TIMEOUT: Duration = Duration::from_secs(5);
 const PAGE_ROWS: usize = 10_000;
 
 /// Sweeps one page of the IDs above `after`.
-pub(super) async fn next_page(source: &Source, state: &mut ReadState, after: i64) -> Result<SweepPage, StoreError> {
+pub(super) async fn next_page(
+    context: &ReadContext,
+    state: &mut ReadState,
+    after: i64,
+) -> Result<SweepPage, StoreError> {
     // A sweep ends where the reader was at its start. It might never catch up with the reader, and then never restart.
     if after == 0 {
         state.sweep_end = state.cursor.sweep_limit();
@@ -33,7 +37,7 @@ pub(super) async fn next_page(source: &Source, state: &mut ReadState, after: i64
     let read_end = scan_end.min(after.saturating_add(state.sweep_range.width()));
 
     let started = Instant::now();
-    let result = source.sessions.within("sweeping", PAGE_TIMEOUT, fetch(source, state, after, read_end)).await;
+    let result = context.sessions.within("sweeping", PAGE_TIMEOUT, fetch(context, state, after, read_end)).await;
     if result.is_err() {
         state.sweep_range.reset();
     }
@@ -58,15 +62,15 @@ pub(super) async fn next_page(source: &Source, state: &mut ReadState, after: i64
 }
 
 /// Fetches the first rows in the range `after < id <= through`.
-async fn fetch(source: &Source, state: &ReadState, after: i64, through: i64) -> Result<Vec<SweepRow>, CallError> {
-    let mut session = source.sessions.open().await?;
-    source.begin(session.connection(), state).await?;
+async fn fetch(context: &ReadContext, state: &ReadState, after: i64, through: i64) -> Result<Vec<SweepRow>, CallError> {
+    let mut session = context.sessions.open().await?;
+    context.begin(session.connection(), state).await?;
 
     let query =
-        statement::query(AssertSqlSafe(&*source.reads().sweep)).bind(after).bind(through).bind(bigint(PAGE_ROWS));
-    let rows = session.connection().fetch_all(source.bind_filter(query)).await?;
+        statement::query(AssertSqlSafe(&*context.reads().sweep)).bind(after).bind(through).bind(bigint(PAGE_ROWS));
+    let rows = session.connection().fetch_all(context.bind_filter(query)).await?;
     session.commit().await?;
 
-    let is_filtered = source.is_filtered();
+    let is_filtered = context.is_filtered();
     rows.iter().map(|row| Ok(SweepRow::decode(row, is_filtered)?)).collect()
 }

@@ -1,7 +1,7 @@
-//! Decides which list of routes is *active*. Only relays with that list may own buckets, and so deliver events.
+//! Decides which list of routes is active. Only relays with that list may own buckets, and so deliver events.
 //!
 //! An event's route depends on the whole ordered list of routes, so relays with different lists could publish the same
-//! event. The one row of `config_in_force` therefore stores the active list and its *fingerprint*, a hash. The
+//! event. The one row of `config_in_force` therefore stores the active list and its fingerprint, a hash. The
 //! fingerprint also covers the queues of the routes' destinations, if they have any.
 //!
 //! Every acquisition of buckets calls [`lock`], which locks that row. [`activate`] replaces the list only if no

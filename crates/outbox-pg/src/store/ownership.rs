@@ -1,7 +1,7 @@
 //! Ends a relay's lease on a route, or gives some of its buckets back. Also defines what `acquisition`, which creates
 //! leases, and `renewal`, which extends them, have in common.
 //!
-//! A *lease* is a relay's right to own some of a route's buckets. Each takeover increments the bucket's *fencing
+//! A lease is a relay's right to own some of a route's buckets. Each takeover increments the bucket's *fencing
 //! token*, which blocks its former owner's writes.
 //!
 //! A lease runs on the database clock, and is held as long as its row in `relays` exists. Any relay that finds an

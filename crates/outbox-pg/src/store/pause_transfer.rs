@@ -2,7 +2,7 @@
 //!
 //! An operator pauses a route by name. If a deploy then renames `orders` to `sales`, or changes the filters, the paused
 //! events would be published by another route. When new routes become active, each route that may receive events of a
-//! paused route therefore *inherits* the pause, and is called its *heir*. That can pause more events than the operator
+//! paused route therefore inherits the pause, and is called its *heir*. That can pause more events than the operator
 //! did, but never fewer.
 
 use std::collections::{BTreeMap, BTreeSet};

@@ -1,8 +1,8 @@
-//! *Promotes* scheduled events that are due: moves them from `scheduled` into `events`, where their new IDs determine
+//! Promotes scheduled events that are due: moves them from `scheduled` into `events`, where their new IDs determine
 //! their order. Any relay may do so, and calls [`Promoter::run`] periodically.
 //!
 //! A call normally promotes all due events in large batches. A user-defined constraint or trigger on `events` can
-//! *reject* an event, which makes its whole batch fail. The call then goes on in `promote_rejected`, which finds and
+//! reject an event, which makes its whole batch fail. The call then goes on in `promote_rejected`, which finds and
 //! skips such events and their aggregates. The relay stores the first of them with its lease, for operators.
 
 use outbox_core::{Promotion, RefusedEvent, StoreError, StoreErrorKind};

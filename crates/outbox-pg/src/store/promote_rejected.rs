@@ -1,12 +1,12 @@
 //! Promotes due scheduled events while PostgreSQL rejects some of them.
 //!
-//! A rejected event makes its whole batch fail, and the error does not say which event was the cause. A *scan*
+//! A rejected event makes its whole batch fail, and the error does not say which event was the cause. A scan
 //! therefore shrinks the batch until it holds only that event, skips the event, and lets the batch grow again. Rejected
 //! events stay in `scheduled`. The later events of their aggregates stay too, because a batch leaves out each aggregate
 //! that has a skipped event. The database decides that, so it holds for every relay and after a restart.
 //!
 //! Normally each call scans from the beginning, and so tries all rejected events again. If there are too many for one
-//! call, it would never reach the newly due events behind them. The rejected events then form a *backlog*: calls start
+//! call, it would never reach the newly due events behind them. The rejected events then form a backlog: calls start
 //! after it, and a separate scan retries it once a minute.
 
 use std::time::Duration;

@@ -1,6 +1,6 @@
 //! Decides where a promotion call starts to look for due events. No I/O.
 //!
-//! While an old snapshot blocks vacuum, every promoted event stays at the beginning of the index. A *full scan*, from
+//! While an old snapshot blocks vacuum, every promoted event stays at the beginning of the index. A full scan, from
 //! that beginning, is then repeated only as often as its cost allows. The other calls start where the previous one
 //! found nothing due, which is at least a minute back. They therefore miss only an event that was already overdue by
 //! more than a minute when it committed. `promote_unseen` keeps other events from overtaking it.

@@ -1,4 +1,4 @@
-//! Renews a relay's lease on a route, and finds out how many of the route's buckets the relay should own: its *share*.
+//! Renews a relay's lease on a route, and finds out how many of the route's buckets the relay should own: its share.
 //! A relay with more than its share then releases some.
 //!
 //! The buckets are divided among the relays that have a lease, except for those that:

@@ -19,7 +19,7 @@ use super::event::Origin;
 use super::mapping::{MissingColumns, RowMapper};
 use super::parts::{Parts, is_caused_by_event};
 use super::protocol::response;
-use super::source::ReplicationSession;
+use super::replication::ReplicationSession;
 use super::writer::insert_sql;
 use crate::db::schema::{SchemaName, filled};
 use crate::db::statement;

@@ -6,7 +6,7 @@
 //!
 //! Any relay can detect a gap. Once stored, it keeps every relay from streaming until an operator accepts it.
 //!
-//! Capture is *halted* while it needs an operator: for a gap, or to fix the configuration or privileges. A halt is only
+//! Capture is halted while it needs an operator: for a gap, or to fix the configuration or privileges. A halt is only
 //! a report in [`CaptureHealth`]. The task keeps trying, and so resumes once the cause is fixed.
 //!
 //! Several futures here are large, and are boxed so that they do not enlarge the future of their caller.
@@ -29,7 +29,7 @@ use super::error::{CALL_TIMEOUT, CaptureError, CaptureErrorKind, Result, with_ti
 use super::health::{CaptureHealth, StreamStatus};
 use super::position::{Checkpoint, Position};
 use super::probe::is_decoding_error;
-use super::source::{ReplicationSession, SlotSnapshot, StartOutcome, WalSender};
+use super::replication::{ReplicationSession, SlotSnapshot, StartOutcome, WalSender};
 use super::state::{CaptureState, NO_WAL_SENDER, Observed, Stored, begin_with_row_locked};
 use super::stream::Reader;
 use super::writer::Writer;

@@ -8,7 +8,7 @@ use sqlx::PgConnection;
 
 use super::config::CaptureConfig;
 use super::error::{CALL_TIMEOUT, CaptureError, Result, with_timeout};
-use super::source::ReplicationSession;
+use super::replication::ReplicationSession;
 use crate::db::config::PgConfig;
 use crate::db::connect::Connector;
 use crate::db::dedicated;

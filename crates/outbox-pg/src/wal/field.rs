@@ -135,7 +135,7 @@ impl FieldSource {
         Self { column: Some(column.into()), ..Self::default() }
     }
 
-    /// Returns a source that yields a constant.
+    /// Returns a source with a constant value.
     pub fn value(value: impl Into<String>) -> Self {
         Self { value: Some(value.into()), ..Self::default() }
     }

@@ -1,6 +1,6 @@
 //! The causes of a gap, and the text that explains it to operators.
 //!
-//! Only that text, the *reason*, is stored in `capture_position`. [`Gap::named_in`] recovers the cause from it.
+//! Only that text, the reason, is stored in `capture_position`. [`Gap::named_in`] recovers the cause from it.
 
 use std::fmt::Display;
 

@@ -2,8 +2,8 @@
 //!
 //! Three kinds of problem keep capture from copying events. From the most to the least severe:
 //! - A halt needs an operator, for example to fix the configuration.
-//! - An *outage* is a failed connection. The task reconnects by itself.
-//! - A *stall* means that capture is connected, but its stored position does not advance.
+//! - An outage is a failed connection. The task reconnects by itself.
+//! - A stall means that capture is connected, but its stored position does not advance.
 //!
 //! Capture continues despite a failure of source clean-up.
 

@@ -11,7 +11,7 @@ use super::error::{CALL_TIMEOUT, CaptureError, CaptureErrorKind, Result, with_ti
 use super::existing_rows;
 use super::locked::{Change, Locked};
 use super::position::{Lsn, Position};
-use super::source::SlotSnapshot;
+use super::replication::SlotSnapshot;
 use super::start::{Handover, InitProgress, Start};
 use super::state::{NO_TIMEOUT, Stored, begin_with_row_locked};
 use crate::admin::check::{Finding, Severity};

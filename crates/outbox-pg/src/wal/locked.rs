@@ -10,7 +10,7 @@ use super::checks::{self, Purpose, Report};
 use super::config::CaptureConfig;
 use super::endpoints::Endpoints;
 use super::error::{CALL_TIMEOUT, Result};
-use super::source::ReplicationSession;
+use super::replication::ReplicationSession;
 use super::state::{Observed, Stored, begin_with_row_locked};
 use crate::admin::operator::{Operator, audit};
 use crate::db::schema::SchemaName;

@@ -25,11 +25,11 @@ pub struct PreviewEvent {
     pub aggregate_id: String,
     /// The event type.
     pub event_type: String,
-    /// The payload. For a defect, a JSON object with the text of the mapped columns.
+    /// The payload. For a malformed row, a JSON object with the text of the mapped columns.
     pub payload: Vec<u8>,
     /// The content type that would be published.
     pub content_type: String,
-    /// The headers. Empty for a defect.
+    /// The headers. Empty for a malformed row.
     pub headers: BTreeMap<String, String>,
     /// The text of the creation time, or `None` for the commit time.
     pub created_at: Option<String>,

@@ -1,7 +1,7 @@
 //! Streams from the stored position without copying anything, to find out why capture halts there.
 //!
 //! Neither probe acknowledges a position, so the replication slot does not advance:
-//! - [`find_send_error`] confirms for `wal skip` that the *server* fails to send a transaction.
+//! - [`find_send_error`] confirms for `wal skip` that the server fails to send a transaction.
 //! - [`predict_halt`] finds for `wal status` any error at which capture would halt, such as a row that does not fit its
 //!   mapping.
 
@@ -16,7 +16,7 @@ use super::error::{CALL_TIMEOUT, CaptureError, CaptureErrorKind, Result, with_ti
 use super::position::{Lsn, Position};
 use super::protocol::connection::StatusUpdate;
 use super::protocol::pgoutput::{self, Record};
-use super::source::{ReplicationSession, StartOutcome};
+use super::replication::{ReplicationSession, StartOutcome};
 
 /// The delay between attempts to acquire the slot, which a halted relay holds briefly each time it retries.
 const RETRY_INTERVAL: Duration = Duration::from_millis(200);

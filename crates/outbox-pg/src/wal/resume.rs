@@ -9,7 +9,7 @@ use super::gap::Gap;
 use super::locked::{Change, Locked};
 use super::position::{Lsn, Position};
 use super::probe;
-use super::source::SlotSnapshot;
+use super::replication::SlotSnapshot;
 use super::state::{CaptureState, Observed, Stored, UNKNOWN_TIME, begin_with_row_locked, not_initialized};
 use crate::admin::operator::Operator;
 

@@ -4,9 +4,9 @@
 //! [`Observed`] adds what the server currently says about the slot and the publication. Relays and operator commands
 //! load it, and call its `require_…` methods before they act.
 //!
-//! - A gap is first *detected* in the current state, and then *stored* in the row, where it stays until an operator
+//! - A gap is first detected in the current state, and then stored in the row, where it stays until an operator
 //!   accepts it.
-//! - The *fingerprint* is text that describes the publication and its tables. It is stored at setup, so a different
+//! - The fingerprint is text that describes the publication and its tables. It is stored at setup, so a different
 //!   current value shows that the publication has changed.
 //! - A caller that has a WAL sender can detect two more gaps: that the server is another cluster, and that the slot is
 //!   ahead while the caller holds it.
@@ -20,7 +20,7 @@ use super::config::CaptureConfig;
 use super::error::{CALL_TIMEOUT, CaptureError, Result, with_timeout};
 use super::gap::Gap;
 use super::position::{Lsn, Position};
-use super::source::WalSender;
+use super::replication::WalSender;
 use crate::db::schema::SchemaName;
 use crate::db::{session, statement};
 

@@ -1,7 +1,7 @@
 //! Reads the replication stream, decodes it into batches for the writer, and reports progress to the server.
 //!
 //! Two batches alternate: the reader fills one while the writer stores the other. The reader hands over its batch as
-//! soon as the writer is idle. If the batch fills up before then, reading is *paused*.
+//! soon as the writer is idle. If the batch fills up before then, reading pauses.
 //!
 //! A stream position passes through these stages:
 //! 1. *Decoded*: the events up to it are in a batch.

@@ -28,7 +28,7 @@ use super::field::Field;
 use super::health::CaptureHealth;
 use super::parts::{Parts, is_caused_by_event};
 use super::position::{Checkpoint, Lsn, Position};
-use super::source::WalSender;
+use super::replication::WalSender;
 use super::state::{Observed, begin_sql};
 use crate::db::schema::{SchemaName, filled};
 use crate::db::statement;

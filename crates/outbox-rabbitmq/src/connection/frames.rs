@@ -5,8 +5,8 @@
 //! bytes through [`take_frame`] before lapin reads them.
 //!
 //! An AMQP frame is `type (1 byte) | channel (2) | payload size (4) | payload | end marker (1)`. A delivery arrives as
-//! a `basic.deliver` *method* frame with the exchange and routing key, a *content header* frame with the properties and
-//! headers, and *body* frames. Only the first two can need repair.
+//! a `basic.deliver` method frame with the exchange and routing key, a content header frame with the properties and
+//! headers, and body frames. Only the first two can need repair.
 
 use std::ops::Range;
 

@@ -9,7 +9,7 @@ const DELIVERY_MODE: u16 = 12;
 const PRIORITY: u16 = 11;
 const TIMESTAMP: u16 = 6;
 
-/// Returns the repaired flags and properties, or `None` if they have another defect or a string would be too long.
+/// Returns the repaired flags and properties, or `None` if they are otherwise invalid or a string would be too long.
 pub(super) fn repair(properties: &[u8]) -> Option<Vec<u8>> {
     let (flag_bytes, mut input) = properties.split_first_chunk::<2>()?;
     let flags = u16::from_be_bytes(*flag_bytes);

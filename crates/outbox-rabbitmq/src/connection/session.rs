@@ -8,8 +8,8 @@
 //! counters in `Traffic` tell the two apart.
 //!
 //! There are two ways to give up a connection, and both set `needs_replacement`:
-//! - One that could not open a channel is *retired*. Its socket stays open, so requests in flight may finish.
-//! - A dead one is *abandoned*. Its socket is also shut down at once, which `Ownership::Abandoned` records.
+//! - One that could not open a channel keeps its socket open, so requests in flight may finish.
+//! - A dead one is abandoned. Its socket is also shut down at once, which `Ownership::Abandoned` records.
 //!
 //! Neither happens to a connection that the application supplied, which the publisher cannot reopen.
 
@@ -39,8 +39,8 @@ pub(crate) struct Session {
     ownership: Mutex<Ownership>,
     /// The pool: channels with no publish in flight, at most `RabbitMqConfig::channels` of them.
     idle: Mutex<VecDeque<Channel>>,
-    /// Set when the connection was abandoned or retired. lapin's own status is not enough: it may report the connection
-    /// as open until the heartbeat expires, or indefinitely if the runtime that opened it has shut down.
+    /// Set when the connection was given up in either way. lapin's own status is not enough: it may report the
+    /// connection as open until the heartbeat expires, or indefinitely if the runtime that opened it has shut down.
     needs_replacement: AtomicBool,
     traffic: Traffic,
 }

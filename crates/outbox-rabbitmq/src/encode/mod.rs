@@ -1,6 +1,6 @@
 //! Encodes an event as an AMQP message. Performs no I/O and does not read the clock.
 //!
-//! AMQP sends a message's properties and headers in one *header frame*, which must not exceed the connection's frame
+//! AMQP sends a message's properties and headers in one header frame, which must not exceed the connection's frame
 //! size. That limit is known only after connecting, so encoding adds up the frame's size for a check at send time.
 
 pub(crate) mod properties;

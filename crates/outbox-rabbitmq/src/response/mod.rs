@@ -1,10 +1,10 @@
 //! Derives each message's outcome from the broker's responses, which `transmit` records here. Performs no I/O.
 //!
 //! A group's messages are sent on a channel that nothing else uses meanwhile. The broker answers each message with a
-//! *confirm*, which is an ack or a nack. If a message matches no queue, the broker first sends it back as a *return*,
+//! confirm, which is an ack or a nack. If a message matches no queue, the broker first sends it back as a return,
 //! and then acks it anyway. An ack therefore means success only if the message was not returned.
 //!
-//! lapin, the AMQP client, keeps a list of *pending returns*, and attaches the oldest to the next confirm, whichever
+//! lapin, the AMQP client, keeps a list of pending returns, and attaches the oldest to the next confirm, whichever
 //! message that confirms. If A and B are in flight and B is returned, A's ack may carry B's return, and B's own ack
 //! then looks like a success. With lapin 4.12, 200 messages in flight and one in 20 unroutable, this affected 6%
 //! (classic queue) and 15% (quorum queue) of the unroutable messages. A return is therefore matched by its message ID
@@ -48,7 +48,7 @@ impl Responses {
 
     /// Notes which responses have been recorded so far, which `GroupContext::ack_proves_routing` needs to know.
     ///
-    /// `transmit` always calls this once its wait has ended. It then makes a *final poll* of each pending confirm,
+    /// `transmit` always calls this once its wait has ended. It then polls each pending confirm a final time,
     /// because one may carry the return of a message that is already acked.
     pub(crate) fn snapshot_before_final_poll(&mut self) {
         for slot in &mut self.slots {

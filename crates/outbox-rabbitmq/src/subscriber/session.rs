@@ -4,7 +4,7 @@
 //! nothing, and becomes the consumer once it finds that the queue has none. Two sessions can still register at the same
 //! moment, so the consumer watches for signs of a second one, and fails if it sees any.
 //!
-//! After any error, the subscriber drops the session. That ends the connection, and the broker *requeues* the
+//! After any error, the subscriber drops the session. That ends the connection, and the broker requeues the
 //! unacknowledged messages: it puts them back at the front of the queue, and marks them as redelivered.
 
 use std::fmt;

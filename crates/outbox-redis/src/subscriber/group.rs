@@ -1,7 +1,7 @@
 //! Creates the subscriber's consumer group, and reads and acknowledges its entries.
 //!
-//! A *consumer group* is Redis's named cursor in a stream. Reading a new entry moves the cursor, and puts the entry on
-//! the group's *pending* list until it is acknowledged.
+//! A consumer group is Redis's named cursor in a stream. Reading a new entry moves the cursor, and puts the entry on
+//! the group's pending list until it is acknowledged.
 //!
 //! Receiving needs only `XPENDING`, `XREADGROUP`, `XACK` and `XGROUP CREATE`. The `Inspector` sends the other commands,
 //! which the server may refuse.

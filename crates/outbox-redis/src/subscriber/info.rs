@@ -1,6 +1,6 @@
 //! Parses the responses to `XINFO`, which describe a stream and its consumer groups. No I/O.
 //!
-//! An entry counts as *removed* once it has been trimmed or deleted, whether or not a group has read it.
+//! An entry counts as removed once it has been trimmed or deleted, whether or not a group has read it.
 
 use std::collections::HashMap;
 

@@ -1,4 +1,4 @@
-//! Works out a batch's *predecessor*: the entry that the stream has just before the batch's first one.
+//! Works out a batch's predecessor: the entry that the stream has just before the batch's first one.
 //!
 //! Entry IDs are not consecutive, so only the predecessor shows that no entry is missing before a batch.
 //!

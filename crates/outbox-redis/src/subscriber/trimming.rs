@@ -1,6 +1,6 @@
 //! Tells from the server's counters whether a stream has lost entries. No I/O.
 //!
-//! *Trimming* removes a stream's oldest entries. An entry is *lost* if it is removed before the consumer group has
+//! Trimming removes a stream's oldest entries. An entry is lost if it is removed before the consumer group has
 //! delivered it, and the subscriber reports that to the application as a `Deletion`.
 //!
 //! An entry's ID is a time and a sequence number, so a hole between two IDs does not show whether entries are missing.

@@ -1,7 +1,7 @@
 //! The subscriber, which receives a batch with one request and deletes it with another.
 //!
-//! SQS hides a received message from other subscribers until its *visibility timeout* expires, and gives the receiver a
-//! *receipt handle* for it. The subscriber keeps the handles of its last batch. It uses them to delete the messages
+//! SQS hides a received message from other subscribers until its visibility timeout expires, and gives the receiver a
+//! receipt handle for it. The subscriber keeps the handles of its last batch. It uses them to delete the messages
 //! when the batch is acknowledged, or to make them visible again when it closes.
 //!
 //! The SDK's futures are large. `Box::pin` keeps them out of the callers' futures.

@@ -1,7 +1,7 @@
 //! Fetches, caches and refreshes OAuth access tokens. The publisher asks for a token at the start of each publish call.
 //!
-//! Two servers are involved: the *token endpoint* issues tokens, and the *webhook endpoint* receives the events. A
-//! token is replaced after three quarters of its lifetime, or once the webhook endpoint has *rejected* it with
+//! Two servers are involved: the token endpoint issues tokens, and the webhook endpoint receives the events. A
+//! token is replaced after three quarters of its lifetime, or once the webhook endpoint has rejected it with
 //! status 401. If the token endpoint fails, the old token stays in use until it expires, unless it was rejected.
 
 pub(crate) mod grant;
@@ -108,8 +108,8 @@ impl Token {
         Ok(Self { secret, header, rejected: AtomicBool::new(false), denied: AtomicBool::new(false) })
     }
 
-    /// Marks this token as rejected with status 401. The mark is per token, so a late 401 for an old token does not
-    /// invalidate the current one.
+    /// Marks this token as rejected with status 401. This is recorded per token, so a late 401 for an old token does
+    /// not invalidate the current one.
     pub(crate) fn mark_rejected(&self) {
         self.rejected.store(true, Ordering::Relaxed);
     }

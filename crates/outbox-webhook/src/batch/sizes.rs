@@ -8,7 +8,7 @@
 //! keep getting it although the endpoint accepts others have their requests halved.
 //!
 //! Any other *refusal*, such as 429, usually means a rate limit, under which smaller requests would deliver less. But one
-//! event may cause it too. So every few refusals are followed at once by a *probe*, a request with a single event. A rate
+//! event may cause it too. So every few refusals are followed at once by a probe, a request with a single event. A rate
 //! limit refuses that as well. Only if it is accepted are the refused events' requests halved.
 
 use std::collections::HashMap;

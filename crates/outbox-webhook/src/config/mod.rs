@@ -1,7 +1,7 @@
 //! Publisher configuration, its defaults and its validation.
 //!
-//! Some settings refer to the way the relay retries. An event has a limited number of *attempts*, after which it is
-//! blocked, and a failure that is not the event's fault uses none. An *unconfirmed* event may have arrived, and
+//! Some settings refer to the way the relay retries. An event has a limited number of attempts, after which it is
+//! blocked, and a failure that is not the event's fault uses none. An unconfirmed event may have arrived, and
 //! is sent again.
 
 mod connecting;

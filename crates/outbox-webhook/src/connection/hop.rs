@@ -1,6 +1,6 @@
 //! Connects to one server: DNS, the address check, TCP and TLS.
 //!
-//! A *hop* is the target or the proxy. A direct connection is [`Hop::open`] on the target. With a proxy, the connector
+//! A hop is the target or the proxy. A direct connection is [`Hop::open`] on the target. With a proxy, the connector
 //! opens the proxy's hop instead, and reaches the target with [`Hop::open_over`] a tunnel.
 
 use std::future::poll_fn;

@@ -1,7 +1,7 @@
 //! The endpoint's URL template, and the topics derived from it. The host is fixed; the path may contain event fields.
 //!
-//! Some services put a secret in the path or query, so the URL is never shown. Logs and errors use a *masked* form,
-//! which has `*` for each literal path segment and no query. The masked URL of an event is its *topic*. For example:
+//! Some services put a secret in the path or query, so the URL is never shown. Logs and errors use a masked form,
+//! which has `*` for each literal path segment and no query. The masked URL of an event is its topic. For example:
 //!
 //! ```text
 //! template  https://example.com/hooks/s3cret/{aggregate_type}?key=k

@@ -3,7 +3,7 @@
 //! <https://docs.aws.amazon.com/sns/latest/dg/sns-message-attributes.html>.
 //!
 //! A header that cannot have an attribute of its own is *packed*: it goes into a JSON object in the attribute
-//! `headers`. An SNS *filter policy*, which selects messages by their attributes, cannot see packed headers, and
+//! `headers`. An SNS filter policy, which selects messages by their attributes, cannot see packed headers, and
 //! SNS discards a message that no filter matches. So on SNS, an event is rejected if a header that a filter may read
 //! finds no room. A route that sets headers has chosen those that filters read, and its events are not rejected.
 //!

@@ -1,12 +1,12 @@
-//! Divides a table into *chunks*: ranges of rows that one statement searches in milliseconds.
+//! Divides a table into chunks: ranges of rows that one statement searches in milliseconds.
 //!
 //! A search goes through the chunks from the newest row to the oldest, and can stop after any of them. Chunks are
 //! ranges of *positions*. In most tables, the position is the row id. The history of published events is searched in
 //! order of publication, for which it has no index. There the physical location (`ctid`) serves as the position, and
 //! each partition is searched separately.
 //!
-//! The location only approximates that order, because a small row can fill a gap in an earlier block. Each chunk of the
-//! history is therefore sorted. Its bounds are fixed, so that every page of a search sorts the same rows.
+//! The location only approximates that order, because a small row can fill free space in an earlier block. Each chunk
+//! of the history is therefore sorted. Its bounds are fixed, so that every page of a search sorts the same rows.
 
 use std::time::SystemTime;
 
@@ -31,7 +31,8 @@ const ROWS_BACK: i64 = 1_000;
 const IDS_BACK: i64 = 50_000;
 
 /// The number of disk blocks in one chunk of the history: 32 MiB with the default block size. One page of PostgreSQL's
-/// free space map covers as many. Until a vacuum, an insert fills gaps only within those, and so within one chunk.
+/// free space map covers as many. Until a vacuum, an insert fills free space only within those, and so within one
+/// chunk.
 const HISTORY_BLOCKS: i64 = 4_069;
 
 /// The position of a history row is `block * POSITIONS_PER_BLOCK + item`; see `from_history.sql`.

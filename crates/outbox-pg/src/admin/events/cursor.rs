@@ -31,7 +31,7 @@ pub struct Cursor {
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) struct SortKey {
     pub(super) published_micros: i64,
-    /// Orders the events that one transaction has settled.
+    /// Orders the events that one transaction has moved to the history.
     pub(super) id: i64,
 }
 

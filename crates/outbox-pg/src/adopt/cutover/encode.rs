@@ -5,7 +5,7 @@
 //!   each field of the event, the document lists a source and its fallbacks:
 //!   `"payload": [{"column": "body", "cell": 5}]`.
 //! - A rollback may have to rebuild the row of an unpublished event. For each mapped column, `columns` says which part
-//!   of the event *preserves* it, that is, holds its whole value: `{"name": "body", "field": "payload", …}`.
+//!   of the event preserves it, that is, holds its whole value: `{"name": "body", "field": "payload", …}`.
 
 use serde::Serialize;
 use serde_json::{Map, Value, json};

@@ -8,7 +8,7 @@
 //! `now` stands for the start of the transaction. If a check constraint compares the column with another time, such as
 //! `created_at`, the value is the later of the two.
 //!
-//! The cut-over marks some rows as a test, and fails unless the table accepts the mark. On an empty table, it cannot
+//! The cut-over marks some rows as a test, and fails unless the table accepts the update. On an empty table, it cannot
 //! run the table's triggers, and only inspects their code. A rollback leaves an event in the outbox if its row is gone.
 
 use serde_json::{Map, Value, json};

@@ -6,7 +6,7 @@
 //! drain or a rollback ends that pause.
 //!
 //! The script is assembled from templates with `{name}` placeholders. It installs fixed functions that interpret the
-//! mapping. They are in the *cut-over schema*, of which each table has its own. The later steps (drain, requeue,
+//! mapping. Each table has its own schema for them. The later steps (drain, requeue,
 //! rollback and clean-up) call those functions, so they act on the mapping that was installed.
 //!
 //! | Folder in `sql` | Contents |

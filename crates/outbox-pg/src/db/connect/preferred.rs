@@ -1,6 +1,6 @@
 //! Remembers which host of a connection string to try first.
 //!
-//! The *preferred* host changes only when it fails. After a failover, new connections therefore do not return to a
+//! The preferred host changes only when it fails. After a failover, new connections therefore do not return to a
 //! former primary that comes back.
 
 use std::sync::atomic::{AtomicUsize, Ordering::Relaxed};

@@ -4,7 +4,7 @@
 //! checks out a [`Session`], and returns the connection only on success. A general-purpose pool would hide the cause of
 //! a failed connection attempt, and would reuse a connection whose transaction was interrupted.
 //!
-//! A store has one [`Pool`]. Each of its routes has [`Sessions`], a *quota* of the pool's connections, so that a
+//! A store has one [`Pool`]. Each of its routes has [`Sessions`], a quota of the pool's connections, so that a
 //! stalled route cannot starve another.
 
 mod begin;

@@ -37,7 +37,7 @@ impl Snapshot {
 
     /// Converts a 32-bit transaction ID from the lock table into a 64-bit one, as the snapshot has them.
     ///
-    /// The missing upper half, the *epoch*, counts wraparounds. This chooses the epoch that puts the ID nearest to
+    /// The missing upper half, the epoch, counts wraparounds. This chooses the epoch that puts the ID nearest to
     /// `xmax`, because a running transaction is always within 2^31 IDs of it.
     fn widen(&self, xid: u32) -> u64 {
         const IDS_PER_EPOCH: u64 = 1 << 32;

@@ -2,10 +2,10 @@
 //!
 //! 1. Each relay holds an advisory lock, its *liveness lock*, on a dedicated connection. PostgreSQL releases the lock
 //!    when the process dies.
-//! 2. When a relay renews its lease or joins a route, it also runs a *check*, which lists the liveness locks.
+//! 2. When a relay renews its lease or joins a route, it also runs a check, which lists the liveness locks.
 //! 3. If the check finds the relay's own lock, the relay stores a *marker* with its lease. The marker names the lock
 //!    and the current run of the server. A lease without a marker can only expire.
-//! 4. If another relay has a marker but its lock stays missing for a grace period, the checking relay *evicts* it: it
+//! 4. If another relay has a marker but its lock stays missing for a grace period, the checking relay evicts it: it
 //!    deletes that relay's lease.
 //!
 //! # Correctness
@@ -108,8 +108,8 @@ impl CrashDetector {
         Ok(())
     }
 
-    /// Like [`check`](Self::check), but *piggybacks* the calls of a lease renewal on the check, to save a round trip.
-    /// They must be safe to repeat. The result says what became of them.
+    /// Like [`check`](Self::check), but sends the calls of a lease renewal together with the check, to save a round
+    /// trip. They must be safe to repeat. The result says what became of them.
     pub(super) async fn check_with(
         &self,
         session: &mut Session<'_>,

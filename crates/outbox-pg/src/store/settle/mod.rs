@@ -36,7 +36,7 @@ use crate::store::locked::{RowsToLock, try_lock_rows};
 /// The timeout for a call that changes a few thousand rows, including lock waits.
 pub(crate) const DEADLINE: Duration = Duration::from_secs(15);
 
-const OPERATION: &str = "settling confirmed events";
+const OPERATION: &str = "deleting acknowledged events";
 
 /// Settles the events of one schema.
 #[derive(Debug)]

@@ -1,6 +1,6 @@
 //! Stores what happens next to events that the destination has not acknowledged.
 //!
-//! Each `WriteBack`, or *write* for short, applies one `Change` to one event:
+//! Each `WriteBack`, or write for short, applies one `Change` to one event:
 //!
 //! | Change | Effect |
 //! |---|---|

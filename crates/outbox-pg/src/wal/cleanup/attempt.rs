@@ -11,7 +11,7 @@ use super::target::{Deleted, Target, begin, recover_from_refusal};
 use crate::db::schema::SchemaName;
 use crate::wal::TableMapping;
 use crate::wal::error::Result;
-use crate::wal::source::WalSender;
+use crate::wal::replication::WalSender;
 
 pub(super) struct Attempt<'a> {
     schema: &'a SchemaName,

@@ -1,5 +1,5 @@
 //! Source clean-up: deletes rows from the application's tables some time after capture has copied them. That time is
-//! the table's *retention*.
+//! the table's retention.
 //!
 //! A row must never be deleted before it is copied. Its timestamp or a WAL position cannot prove that, because a row
 //! can commit late, or be written while capture has lost its replication slot. So the transaction that copies rows also
@@ -32,7 +32,7 @@ use self::target::{TableName, Target, begin, recover_from_refusal};
 use super::batch::Batch;
 use super::error::{CALL_TIMEOUT, CaptureError, Result, with_timeout};
 use super::health::CaptureHealth;
-use super::source::WalSender;
+use super::replication::WalSender;
 use super::{CaptureConfig, TableMapping};
 use crate::db::schema::{SchemaName, filled};
 

@@ -1,6 +1,6 @@
 //! The statements that delete rows from one of the application's tables, after they were copied into the outbox.
 //!
-//! A record in `capture_copied` is *due* once it is older than the table's retention. [`Target::inspect`] reads what
+//! A record in `capture_copied` is due once it is older than the table's retention. [`Target::inspect`] reads what
 //! would prevent a clean-up of the table. If the caller finds no problem there, [`Target::delete_due`] deletes due
 //! records together with the rows whose unique keys they list.
 
@@ -15,7 +15,7 @@ use crate::db::schema::{SchemaName, filled};
 use crate::db::statement;
 use crate::wal::TableMapping;
 use crate::wal::error::CaptureError;
-use crate::wal::source::WalSender;
+use crate::wal::replication::WalSender;
 
 /// The maximum number of keys in a record. A clean-up transaction takes whole records until it has at least this many
 /// keys, so it can delete almost twice as many rows.

@@ -1,7 +1,7 @@
 //! A replication connection: startup, authentication, simple queries and the stream of changes.
 //!
 //! After [`Connection::open`], the connection runs queries and replication commands one at a time.
-//! [`Connection::start_stream`] switches it for good to the protocol's *copy-both* mode, in which the server sends
+//! [`Connection::start_stream`] switches it for good to the protocol's copy-both mode, in which the server sends
 //! changes and the client sends status updates. The caller then alternates between [`Connection::read_socket`] and
 //! [`Connection::next_stream_message`].
 //!

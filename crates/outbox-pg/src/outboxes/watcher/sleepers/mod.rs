@@ -1,6 +1,6 @@
 //! Decides when to look for work in each outbox of a database, and when to start a relay for it. No I/O.
 //!
-//! The *sleepers* are the outboxes for which no relay runs. One that has work is woken with a [`Notice::Ready`], after
+//! No relay runs for a sleeping outbox. One that has work is woken with a [`Notice::Ready`], after
 //! which the process starts a relay for it.
 //!
 //! There are two ways to find work:

@@ -1,6 +1,6 @@
 //! The times of a database's periodic probes. No I/O.
 //!
-//! An outbox is *polled* if only a probe can find its new events. Otherwise it is *swept*, which happens less often.
+//! If only a probe can find an outbox's new events, it is polled. Otherwise a less frequent sweep is enough.
 
 use std::time::Duration;
 

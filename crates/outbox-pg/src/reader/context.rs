@@ -19,7 +19,7 @@ use crate::reader::watermark::Snapshot;
 pub(super) type PgQuery<'q> = Query<'q, Postgres, PgArguments>;
 
 /// The connections, statements and filter of one reader. No read changes them.
-pub(super) struct Source {
+pub(super) struct ReadContext {
     pub(super) sessions: Arc<Sessions>,
     pub(super) sql: Arc<ReadSql>,
     /// The route's filter.
@@ -30,18 +30,19 @@ pub(super) struct Source {
     pub(super) max_payload: i64,
 }
 
-impl Source {
+impl ReadContext {
     /// Whether the route's filter or the buckets exclude any rows.
     pub(super) fn is_filtered(&self) -> bool {
         self.matching.is_needed(self.buckets)
     }
 
-    /// Returns the statements that suit this reader. Pass their queries through [`Source::bind_filter`].
+    /// Returns the statements that suit this reader. Pass their queries through [`ReadContext::bind_filter`].
     pub(super) fn reads(&self) -> &Reads {
         if self.is_filtered() { &self.sql.filtered } else { &self.sql.unfiltered }
     }
 
-    /// Binds the last parameters of one of the [`Source::reads`]: the route's filter and the buckets, if it has them.
+    /// Binds the last parameters of one of the [`ReadContext::reads`]: the route's filter and the buckets, if it has
+    /// them.
     pub(super) fn bind_filter<'q>(&self, query: PgQuery<'q>) -> PgQuery<'q> {
         if self.is_filtered() { self.matching.bind(query, self.buckets) } else { query }
     }

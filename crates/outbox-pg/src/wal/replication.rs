@@ -1,6 +1,6 @@
 //! The source of the replication stream: a replication connection, and the slot commands that run on it.
 //!
-//! The server serves such a connection with a process called the *WAL sender*. [`ReplicationSession::open`] also asks
+//! The server serves such a connection with a WAL sender process. [`ReplicationSession::open`] also asks
 //! that process who it is, so that callers can check that their ordinary connection leads to the same server.
 
 use std::time::Duration;

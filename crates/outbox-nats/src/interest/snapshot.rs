@@ -17,7 +17,7 @@ use crate::topic::{covers, subject_filter};
 /// The filter that matches every subject.
 const EVERYTHING: &str = ">";
 
-pub(crate) enum Survey {
+pub(crate) enum Snapshot {
     /// The user may not list streams, or the account has no JetStream of its own.
     Hidden,
     Listed {
@@ -44,7 +44,7 @@ pub(super) enum Fate<'a> {
     DroppedBy(&'a str),
 }
 
-impl Survey {
+impl Snapshot {
     /// Asks the server. Returns `None` without a complete answer by `deadline`.
     pub(crate) async fn take(
         session: &Session,
