@@ -194,10 +194,7 @@ impl Refusal {
 
 /// Formats a number that the server may have omitted.
 pub(crate) fn number_or_null(number: Option<u64>) -> String {
-    match number {
-        Some(number) => number.to_string(),
-        None => "null".to_owned(),
-    }
+    json!(number).to_string()
 }
 
 /// Converts a duration to nanoseconds, the unit of all durations in the API.

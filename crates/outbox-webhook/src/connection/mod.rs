@@ -118,10 +118,8 @@ impl ProxyHop {
         };
 
         let target = target.authority();
-        match self.proxy.tunnel(socket, &target).await {
-            Ok(tunnel) => Ok(tunnel),
-            Err(source) => Err(ConnectError::Tunnel { proxy: self.origin(), target, source }),
-        }
+        let tunnel = self.proxy.tunnel(socket, &target).await;
+        tunnel.map_err(|source| ConnectError::Tunnel { proxy: self.origin(), target, source })
     }
 }
 

@@ -47,10 +47,7 @@ pub async fn receipt(conn: &mut PgConnection, schema: &SchemaName, event_id: Eve
         }
     }
 
-    match first_unreadable {
-        Some(inbox) => Ok(Receipt::Unreadable(inbox)),
-        None => Ok(Receipt::Missing),
-    }
+    Ok(first_unreadable.map_or(Receipt::Missing, Receipt::Unreadable))
 }
 
 /// Returns the names under which an inbox may record the events of the local queue in `schema`.
