@@ -13,7 +13,7 @@ pub(super) const BROKER: Broker = Broker {
     name: DISCARD,
     about: "Drops the events that a `[[consumer]]` receives and the service does not want, and counts them in `outbox_events_dropped_total`. Has no keys. Undecodable messages are still kept.",
     messaging_system: DISCARD,
-    support: Support::Enabled { build: |_, _| Ok(Arc::new(Discard)), diagnose: None },
+    support: Support::Enabled { build: |_, _| Ok(Arc::new(Discard)) },
     ..Broker::DEFAULTS
 };
 

@@ -20,7 +20,7 @@ pub(super) const BROKER: Broker = Broker {
     log_targets: &["outbox_kafka"],
     muted_log_targets: &["krafka"],
     messaging_system: "kafka",
-    support: SUPPORT,
+    support: Support::built_in(cfg!(feature = "kafka-base")),
     ..Broker::DEFAULTS
 };
 
@@ -29,12 +29,6 @@ brokers = "localhost:9092"
 # `provision` creates it. For one topic per aggregate type, use "{aggregate_type}" and list them in provision_topics.
 topic = "events"
 "#;
-
-#[cfg(feature = "kafka-base")]
-const SUPPORT: Support =
-    Support::Enabled { build: crate::cli::settings::Table::build_publisher, diagnose: Some(publisher::diagnose) };
-#[cfg(not(feature = "kafka-base"))]
-const SUPPORT: Support = Support::Disabled;
 
 const CONVERTERS: &[&str] = &["string", "json", "json-with-schema"];
 
@@ -242,35 +236,3 @@ const KEYS: &[Key] = &[
         "Size beyond which each partition of such a topic deletes its oldest events, even unread ones.",
     ),
 ];
-
-#[cfg(feature = "kafka-base")]
-mod publisher {
-    use outbox_core::{ConfigError, Errors, Publisher};
-    use outbox_kafka::{KafkaConfig, KafkaPublisher};
-
-    use crate::cli::settings::table::DiagnosticsFuture;
-    use crate::cli::settings::{DestinationSettings, Table};
-
-    /// For `check --connect`: warns about topics that cannot take several events of an aggregate in one batch.
-    pub(super) fn diagnose(table: &Table, destination: &DestinationSettings) -> DiagnosticsFuture {
-        let built = build_publisher(table, destination);
-
-        Box::pin(async move {
-            // Loading the configuration has already reported why the publisher cannot be built.
-            let Ok(publisher) = built else { return Ok(Vec::new()) };
-
-            let warnings = publisher.unbatched_topics().await;
-            publisher.close().await;
-            warnings
-        })
-    }
-
-    fn build_publisher(
-        table: &Table,
-        destination: &DestinationSettings,
-    ) -> Result<KafkaPublisher, Errors<ConfigError>> {
-        let mut config: KafkaConfig = table.to_options().into_config()?;
-        config.format = destination.format.clone();
-        crate::url::kafka::publisher(config)
-    }
-}

@@ -4,6 +4,7 @@
 
 mod aws;
 pub(crate) mod custom;
+pub(crate) mod diagnostics;
 mod discard;
 mod kafka;
 mod nats;
@@ -93,7 +94,7 @@ pub(crate) fn build_routes(
 /// Builds a publisher that reloads its credentials and applies the destination's message template.
 fn connect_one(destination: &DestinationSettings) -> BuildResult {
     let publisher = match destination.broker.support() {
-        Support::Enabled { build, .. } => reloading::build(destination, build)?,
+        Support::Enabled { build } => reloading::build(destination, build)?,
         Support::Custom(factory) => {
             let publisher =
                 reloading::build(destination, move |table, settings| factory.build(table, &settings.format))?;

@@ -22,7 +22,7 @@ pub(super) const BROKER: Broker = Broker {
     log_targets: &["outbox_nats"],
     muted_log_targets: &["async_nats"],
     messaging_system: "nats",
-    support: SUPPORT,
+    support: Support::built_in(cfg!(feature = "nats")),
     ..Broker::DEFAULTS
 };
 
@@ -35,12 +35,6 @@ topic = "events.{event_type:tokens}"
 max_age = "7d"
 max_bytes = "1GiB"
 "#;
-
-#[cfg(feature = "nats")]
-const SUPPORT: Support =
-    Support::Enabled { build: crate::cli::settings::Table::build_publisher, diagnose: Some(publisher::diagnose) };
-#[cfg(not(feature = "nats"))]
-const SUPPORT: Support = Support::Disabled;
 
 const KEYS: &[Key] = &[
     key(
@@ -186,45 +180,3 @@ const KEYS: &[Key] = &[
         "Send several events of an aggregate at once to streams with `allow_batched`. If `false`, each aggregate delivers one event per round trip.",
     ),
 ];
-
-#[cfg(feature = "nats")]
-mod publisher {
-    use outbox_nats::NatsPublisher;
-
-    use crate::cli::settings::table::DiagnosticsFuture;
-    use crate::cli::settings::{DestinationSettings, Table};
-
-    /// For `check --connect`: warns about a missing stream or consumer, and about streams that cannot take several
-    /// events of an aggregate in one batch.
-    pub(super) fn diagnose(table: &Table, _: &DestinationSettings) -> DiagnosticsFuture {
-        let built = build_publisher(table);
-
-        Box::pin(async move {
-            // Loading the configuration has already reported why the publisher cannot be built.
-            let Some(publisher) = built else { return Ok(Vec::new()) };
-
-            let mut warnings = Vec::new();
-            warnings.extend(publisher.missing_stream().await?);
-            for name in publisher.partly_consumed_streams().await? {
-                warnings.push(format!(
-                    "stream {name:?} has interest retention, so an event waits if no consumer's filter matches its \
-                     subject; add a durable consumer"
-                ));
-            }
-            warnings.extend(publisher.batching_obstacle().await?);
-            for name in publisher.unbatched_streams().await? {
-                warnings.push(format!(
-                    "stream {name:?} gets one event per aggregate and round trip; if aggregates need more, set \
-                     allow_batched on it, which needs NATS 2.14"
-                ));
-            }
-            Ok(warnings)
-        })
-    }
-
-    /// Returns `None` if the table is invalid. The publisher opens its connection later, when it is first used.
-    fn build_publisher(table: &Table) -> Option<NatsPublisher> {
-        let config = table.to_options().into_config().ok()?;
-        NatsPublisher::connect(config).ok()
-    }
-}

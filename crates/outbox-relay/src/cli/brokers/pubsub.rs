@@ -15,7 +15,7 @@ pub(super) const BROKER: Broker = Broker {
     init_template: || TEMPLATE.to_owned(),
     log_targets: &["outbox_pubsub"],
     messaging_system: "gcp_pubsub",
-    support: SUPPORT,
+    support: Support::built_in(cfg!(feature = "pubsub")),
     ..Broker::DEFAULTS
 };
 
@@ -28,27 +28,6 @@ subscriptions = ["billing"]
 # Pub/Sub keeps order only within a region.
 region = "europe-west1"
 "#;
-
-#[cfg(feature = "pubsub")]
-const SUPPORT: Support =
-    Support::Enabled { build: crate::cli::settings::Table::build_publisher, diagnose: Some(diagnose) };
-#[cfg(not(feature = "pubsub"))]
-const SUPPORT: Support = Support::Disabled;
-
-/// For `check --connect`: fails if Pub/Sub says that the account may not publish.
-#[cfg(feature = "pubsub")]
-fn diagnose(
-    table: &crate::cli::settings::Table,
-    _: &crate::cli::settings::DestinationSettings,
-) -> crate::cli::settings::table::DiagnosticsFuture {
-    let publisher = table.to_options().into_config().ok().and_then(|config| crate::url::pubsub::publisher(config).ok());
-
-    Box::pin(async move {
-        let Some(publisher) = publisher else { return Ok(Vec::new()) }; // configuration loading reports this error
-        publisher.check_permission().await?;
-        Ok(Vec::new())
-    })
-}
 
 const KEYS: &[Key] = &[
     key(

@@ -22,7 +22,7 @@ pub(super) const BROKER: Broker = Broker {
     log_targets: &["outbox_rabbitmq"],
     muted_log_targets: &["lapin"],
     messaging_system: "rabbitmq",
-    support: SUPPORT,
+    support: Support::built_in(cfg!(feature = "rabbitmq")),
     ..Broker::DEFAULTS
 };
 
@@ -36,11 +36,6 @@ topic = "{event_type:tokens}"
 # An event without a bound queue holds up its aggregate. The alternatives are "dead_letter" and "drop".
 on_unroutable = "pause"
 "#;
-
-#[cfg(feature = "rabbitmq")]
-const SUPPORT: Support = Support::Enabled { build: crate::cli::settings::Table::build_publisher, diagnose: None };
-#[cfg(not(feature = "rabbitmq"))]
-const SUPPORT: Support = Support::Disabled;
 
 const KEYS: &[Key] = &[
     key(

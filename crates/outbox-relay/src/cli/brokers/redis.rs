@@ -19,7 +19,7 @@ pub(super) const BROKER: Broker = Broker {
     init_template: || TEMPLATE.to_owned(),
     log_targets: &["outbox_redis"],
     messaging_system: "redis",
-    support: SUPPORT,
+    support: Support::built_in(cfg!(feature = "redis")),
     ..Broker::DEFAULTS
 };
 
@@ -31,12 +31,6 @@ stream = "events"
 # ElastiCache and MemoryDB have no such setting, and need false.
 # wait_aof = true
 "#;
-
-#[cfg(feature = "redis")]
-const SUPPORT: Support =
-    Support::Enabled { build: crate::cli::settings::Table::build_publisher, diagnose: Some(publisher::diagnose) };
-#[cfg(not(feature = "redis"))]
-const SUPPORT: Support = Support::Disabled;
 
 const KEYS: &[Key] = &[
     key(
@@ -100,21 +94,3 @@ const KEYS: &[Key] = &[
     tls::cert_file(REDIS),
     tls::key_file(REDIS),
 ];
-
-#[cfg(feature = "redis")]
-mod publisher {
-    use outbox_redis::RedisPublisher;
-
-    use crate::cli::settings::table::DiagnosticsFuture;
-    use crate::cli::settings::{DestinationSettings, Table};
-
-    /// For `check --connect`: returns the publisher's warnings about the server.
-    pub(super) fn diagnose(table: &Table, _: &DestinationSettings) -> DiagnosticsFuture {
-        let publisher = table.to_options().into_config().ok().and_then(|config| RedisPublisher::connect(config).ok());
-
-        Box::pin(async move {
-            let Some(publisher) = publisher else { return Ok(Vec::new()) }; // configuration loading reports this error
-            publisher.warnings().await
-        })
-    }
-}

@@ -13,7 +13,7 @@ pub(super) const BROKER: Broker = Broker {
     init_template: || TEMPLATE.to_owned(),
     log_targets: &["outbox_sns", "outbox_aws"],
     messaging_system: "aws.sns",
-    support: SUPPORT,
+    support: Support::built_in(cfg!(feature = "sns")),
     ..Broker::DEFAULTS
 };
 
@@ -21,11 +21,6 @@ const TEMPLATE: &str = r#"[route.sns]
 # Use a FIFO topic to preserve order. Credentials come from the AWS default credential chain.
 topic_arn = "arn:aws:sns:us-east-1:123456789012:events.fifo"
 "#;
-
-#[cfg(feature = "sns")]
-const SUPPORT: Support = Support::Enabled { build: crate::cli::settings::Table::build_publisher, diagnose: None };
-#[cfg(not(feature = "sns"))]
-const SUPPORT: Support = Support::Disabled;
 
 const KEYS: &[Key] = &[
     key(

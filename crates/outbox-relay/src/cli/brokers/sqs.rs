@@ -14,7 +14,7 @@ pub(super) const BROKER: Broker = Broker {
     init_template: || TEMPLATE.to_owned(),
     log_targets: &["outbox_sqs", "outbox_aws"],
     messaging_system: "aws_sqs",
-    support: SUPPORT,
+    support: Support::built_in(cfg!(feature = "sqs")),
     ..Broker::DEFAULTS
 };
 
@@ -22,11 +22,6 @@ const TEMPLATE: &str = r#"[route.sqs]
 # Use a FIFO queue to preserve order. Credentials come from the AWS default credential chain.
 queue_url = "https://sqs.us-east-1.amazonaws.com/123456789012/events.fifo"
 "#;
-
-#[cfg(feature = "sqs")]
-const SUPPORT: Support = Support::Enabled { build: crate::cli::settings::Table::build_publisher, diagnose: None };
-#[cfg(not(feature = "sqs"))]
-const SUPPORT: Support = Support::Disabled;
 
 const KEYS: &[Key] = &[
     key(

@@ -18,7 +18,7 @@ pub(super) const BROKER: Broker = Broker {
     is_line_stream: true,
     init_template: || TEMPLATE.to_owned(),
     messaging_system: "stdout",
-    support: Support::Enabled { build, diagnose: None },
+    support: Support::Enabled { build },
     ..Broker::DEFAULTS
 };
 

@@ -20,7 +20,7 @@ pub(super) const BROKER: Broker = Broker {
     init_template: || TEMPLATE.to_owned(),
     log_targets: &["outbox_webhook"],
     messaging_system: "webhook",
-    support: SUPPORT,
+    support: Support::built_in(cfg!(feature = "webhook")),
     ..Broker::DEFAULTS
 };
 
@@ -31,12 +31,6 @@ url = "http://localhost:8080/events"
 # With Helm, add the file to the chart's Secret, and give its path in /run/secrets/outbox.
 secret_file = "webhook.secret"
 "#;
-
-#[cfg(feature = "webhook")]
-const SUPPORT: Support =
-    Support::Enabled { build: crate::cli::settings::Table::build_publisher, diagnose: Some(publisher::diagnose) };
-#[cfg(not(feature = "webhook"))]
-const SUPPORT: Support = Support::Disabled;
 
 const KEYS: &[Key] = &[
     key(
@@ -170,32 +164,3 @@ const KEYS: &[Key] = &[
     tls::cert_file(WEBHOOK),
     tls::key_file(WEBHOOK),
 ];
-
-#[cfg(feature = "webhook")]
-mod publisher {
-    use outbox_core::{ConfigError, Errors};
-    use outbox_webhook::WebhookPublisher;
-
-    use crate::cli::settings::table::DiagnosticsFuture;
-    use crate::cli::settings::{DestinationSettings, Table};
-
-    /// For `check --connect`: fails unless the endpoint is reachable and speaks HTTP, which detects a wrong port. It
-    /// sends no event, and has no warnings.
-    pub(super) fn diagnose(table: &Table, _: &DestinationSettings) -> DiagnosticsFuture {
-        let built = build_publisher(table);
-
-        Box::pin(async move {
-            // Loading the configuration has already reported why the publisher cannot be built.
-            let Ok(publisher) = built else { return Ok(Vec::new()) };
-
-            publisher.examine().await?;
-            Ok(Vec::new())
-        })
-    }
-
-    /// The publisher opens its connections later, when it is first used.
-    fn build_publisher(table: &Table) -> Result<WebhookPublisher, Errors<ConfigError>> {
-        let config = table.to_options().into_config()?;
-        WebhookPublisher::connect(config)
-    }
-}

@@ -67,7 +67,7 @@ pub(super) fn validate(
 
     let validated = match table.support() {
         // Building the publisher validates its configuration without connecting.
-        Support::Enabled { build, .. } => build(table, destination).map(|publisher| {
+        Support::Enabled { build } => build(table, destination).map(|publisher| {
             if let Err(error) = destination.route.check_publisher(&*publisher) {
                 problems.push(Section::at(lookup, scope.path(table.name())).invalid_field(error));
             }

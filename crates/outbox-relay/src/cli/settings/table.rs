@@ -7,10 +7,9 @@
 
 use std::collections::BTreeMap;
 use std::fmt;
-use std::pin::Pin;
 use std::sync::Arc;
 
-use outbox_core::{PublishError, Publisher};
+use outbox_core::Publisher;
 
 use super::identity::{self, DestinationKeys};
 use super::keys::Key;
@@ -76,9 +75,6 @@ impl Broker {
 
 pub(crate) type BuildResult = Result<Arc<dyn Publisher>, CommandError>;
 
-/// Resolves to warnings about a destination, or to the reason why it is unusable.
-pub(crate) type DiagnosticsFuture = Pin<Box<dyn Future<Output = Result<Vec<String>, PublishError>> + Send>>;
-
 /// Builds a publisher that a custom binary has registered.
 pub(crate) trait Factory: fmt::Debug + Sync {
     /// Validates the table without building the publisher, which only `run` and `check` do.
@@ -97,13 +93,18 @@ pub(crate) enum Support {
     Enabled {
         /// Builds the publisher, which validates its own configuration. It does not connect yet.
         build: fn(&Table, &DestinationSettings) -> BuildResult,
-        /// Connects and looks for more problems than a health check finds, for `check --connect`.
-        diagnose: Option<fn(&Table, &DestinationSettings) -> DiagnosticsFuture>,
     },
     /// A publisher that a custom binary has registered.
     Custom(&'static dyn Factory),
     /// The binary was built without the broker's feature.
     Disabled,
+}
+
+impl Support {
+    /// For a built-in broker whose publisher is built as if from a URL.
+    pub(crate) const fn built_in(is_compiled_in: bool) -> Self {
+        if is_compiled_in { Self::Enabled { build: Table::build_publisher } } else { Self::Disabled }
+    }
 }
 
 /// A `[route.<broker>]` table with defaults applied. All required keys are present.
@@ -184,10 +185,9 @@ impl Table {
         BrokerOptions::new(self.name(), options)
     }
 
-    /// The function that most brokers name as `build` in [`Support::Enabled`]. It builds the publisher as if from a
-    /// broker URL with the table's options. To build the publisher of any table, go through [`support`](Self::support).
-    #[allow(dead_code, reason = "unused if only stdout is compiled in")]
-    pub(crate) fn build_publisher(&self, destination: &DestinationSettings) -> BuildResult {
+    /// Builds the publisher as if from a broker URL with the table's options. To build the publisher of any table, go
+    /// through [`support`](Self::support).
+    fn build_publisher(&self, destination: &DestinationSettings) -> BuildResult {
         url::publisher::build(self.to_options(), destination.format.clone()).map_err(|errors| {
             let problems = errors
                 .into_iter()

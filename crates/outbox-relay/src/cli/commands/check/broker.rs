@@ -9,6 +9,7 @@ use outbox_core::{
 };
 
 use crate::admin::check::{Finding, Grade};
+use crate::cli::brokers::diagnostics;
 use crate::cli::settings::DestinationSettings;
 use crate::cli::settings::table::Support;
 
@@ -50,11 +51,7 @@ async fn check_health(
     publisher: &dyn Publisher,
 ) -> Result<Vec<String>, PublishError> {
     publisher.check().await?;
-
-    match destination.broker.support() {
-        Support::Enabled { diagnose: Some(diagnose), .. } => diagnose(&destination.broker, destination).await,
-        _ => Ok(Vec::new()),
-    }
+    Box::pin(diagnostics::run(destination)).await
 }
 
 /// Reports on a reachable destination's objects and, if none of them is missing, on its sample topic.
@@ -128,7 +125,7 @@ fn header_names(template: &str) -> impl Iterator<Item = &str> {
 
 /// Returns a warning if a template's sample topic has no NATS stream or Kafka topic.
 async fn unusable_sample_topic(destination: &DestinationSettings, publisher: &dyn Publisher) -> Option<String> {
-    let Support::Enabled { build, .. } = destination.broker.support() else { return None };
+    let Support::Enabled { build } = destination.broker.support() else { return None };
     let is_template = destination.broker.read_text("topic")?.contains('{');
     if !is_template {
         return None;
