@@ -12,7 +12,7 @@ pub(crate) const RECOMMENDED_REASON_CHARS: usize = 500;
 const MAX_REASON_CHARS: usize = 100_000;
 
 /// Returns the reason and the actor in the form that the queries take, which calls the actor `os_user`.
-pub(super) fn to_operator(reason: Option<String>, actor: Option<String>) -> Operator {
+pub(crate) fn to_operator(reason: Option<String>, actor: Option<String>) -> Operator {
     let mut operator = Operator::default();
     operator.reason = reason;
     operator.os_user = actor;

@@ -98,7 +98,7 @@ impl OutboxFacts<'_> {
 
     /// Returns the cause to give if no relay is running. That is normal for a tenant.
     const fn cause_without_relay(&self) -> Cause {
-        if self.local.is_tenant() { Cause::Asleep } else { Cause::NoRelay }
+        if self.local.is_tenant { Cause::Asleep } else { Cause::NoRelay }
     }
 
     /// Checks the broadest causes first, because they must be resolved first.
@@ -116,7 +116,7 @@ impl OutboxFacts<'_> {
 
         match self.owner(event, route) {
             Some(owner) => self.diagnose_owned(event, route, owner),
-            None if self.local.is_tenant() => {
+            None if self.local.is_tenant => {
                 self.diagnose_failure(event, route).unwrap_or_else(|| Diagnosis::new(Cause::Asleep, None))
             }
             None => self.diagnose_unowned(route),

@@ -20,15 +20,10 @@ pub(crate) struct LocalConfig {
     pub(crate) subject: Arc<Subject>,
     pub(crate) keeps_history: bool,
     /// The outbox is one of many in a process, so it has a relay only while it has work.
-    pub(crate) takes_turns: bool,
+    pub(crate) is_tenant: bool,
 }
 
 impl LocalConfig {
-    /// Whether the outbox is one of many that a process discovers at run time. It then sleeps while it has no work.
-    pub(super) const fn is_tenant(&self) -> bool {
-        self.takes_turns
-    }
-
     /// Adds `--outbox` and `--config` to the commands that `text` suggests, so that an operator can paste them.
     pub(crate) fn add_command_flags(&self, text: &str) -> String {
         command_line::complete(text, self.subject.outbox.as_deref())

@@ -37,7 +37,7 @@ pub(crate) mod token;
 
 pub(crate) use self::attribution::RECOMMENDED_REASON_CHARS;
 #[cfg(feature = "cli")]
-pub(crate) use self::attribution::length_warnings;
+pub(crate) use self::attribution::{length_warnings, to_operator};
 pub(crate) use self::audience::Audience;
 #[cfg(feature = "cli")]
 pub(crate) use self::capture::CaptureService;

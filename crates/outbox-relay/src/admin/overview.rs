@@ -71,7 +71,7 @@ impl<'a> OverviewReader<'a> {
             capture: self.report_capture_error(capture),
             publication_warnings,
             layout,
-            may_sleep: self.local.is_tenant(),
+            may_sleep: self.local.is_tenant,
         };
         let mut problems = self.derive_problems(&stored).await?;
         self.explain_routes(&mut list, &problems);
@@ -91,7 +91,7 @@ impl<'a> OverviewReader<'a> {
     pub(super) async fn read_routes(mut self) -> Result<RouteList> {
         let RoutesAndBacklog { routing, backlog, mut list, .. } = self.read_routes_and_backlog().await?;
 
-        let may_sleep = self.local.is_tenant();
+        let may_sleep = self.local.is_tenant;
         let stored = StoredState { routing: Some(routing), backlog, may_sleep, ..StoredState::default() };
         let problems = rules::derive(&stored, &self.process, SystemTime::now());
 
@@ -132,7 +132,7 @@ impl<'a> OverviewReader<'a> {
 
     async fn read_capture(&mut self) -> CaptureRead {
         // A process that serves many outboxes does not support capture.
-        if self.local.is_tenant() {
+        if self.local.is_tenant {
             return Ok(None);
         }
 
@@ -172,7 +172,7 @@ impl<'a> OverviewReader<'a> {
     /// Tells each route why it is not delivering.
     fn explain_routes(&self, list: &mut RouteList, problems: &[Problem]) {
         list.set_problems(problems);
-        if self.local.is_tenant() {
+        if self.local.is_tenant {
             list.mark_sleeping_routes();
         }
     }

@@ -210,11 +210,6 @@ pub(crate) struct QueueFigures {
 }
 
 impl Route {
-    /// Returns the address that each relay publishes to, without duplicates.
-    pub(crate) fn addresses(&self) -> &[String] {
-        &self.destinations
-    }
-
     pub(crate) fn fans_out_to(&self, name: &str) -> bool {
         self.fan_out.iter().any(|destination| destination.name == name)
     }
@@ -244,7 +239,7 @@ impl Route {
             pending,
             relays: routing.members.iter().filter(|member| member.route == name && !member.is_standby).count(),
             events_per_second: reports.iter().map(|report| per_second(report.published_per_minute)).reduce(f64::add),
-            destinations: addresses_in(&publishing),
+            destinations: sorted_distinct(publishing.iter().map(|report| &report.destination)),
             fan_out: Destination::of_fan_out(&publishing),
             ordered,
             keeps_history: routing.reported_history(),
@@ -290,11 +285,8 @@ impl Destination {
     /// Adds what another relay reports about the same destination.
     fn merge(&mut self, other: &Self) {
         self.events_per_second += other.events_per_second;
-        self.up = match (self.up, other.up) {
-            (Some(false), _) | (_, Some(false)) => Some(false),
-            (Some(true), _) | (_, Some(true)) => Some(true),
-            (None, None) => None,
-        };
+        // It is down if any relay says so.
+        self.up = self.up.into_iter().chain(other.up).min();
     }
 }
 
@@ -306,11 +298,6 @@ impl UnroutedType {
             events: group.events,
         }
     }
-}
-
-/// Returns the addresses that the relays publish to. A report has its one address in the field `destination`.
-fn addresses_in(reports: &[&RouteReport]) -> Vec<String> {
-    sorted_distinct(reports.iter().map(|report| &report.destination))
 }
 
 /// Returns the name and filter of each active route. There are none until a relay has run.

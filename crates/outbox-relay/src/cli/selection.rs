@@ -15,35 +15,26 @@ pub(super) const NO_OTHER_OUTBOXES: &str = "the configuration has no `[outboxes]
 #[derive(Debug)]
 pub(super) struct Selection<'a> {
     pub(super) settings: &'a Settings,
-    extent: Extent,
-}
-
-#[derive(Debug)]
-enum Extent {
-    All,
-    /// The outbox that `--outbox`, a route or a dead letter has selected.
-    Single(Box<Outbox>),
+    /// The outbox that `--outbox`, a route or a dead letter has selected, or `None` for all.
+    single: Option<Box<Outbox>>,
 }
 
 impl<'a> Selection<'a> {
     pub(super) const fn unrestricted(settings: &'a Settings) -> Self {
-        Self { settings, extent: Extent::All }
+        Self { settings, single: None }
     }
 
     pub(super) fn single(settings: &'a Settings, outbox: Outbox) -> Self {
-        Self { settings, extent: Extent::Single(Box::new(outbox)) }
+        Self { settings, single: Some(Box::new(outbox)) }
     }
 
     pub(super) fn single_outbox(&self) -> Option<&Outbox> {
-        match &self.extent {
-            Extent::Single(outbox) => Some(outbox),
-            Extent::All => None,
-        }
+        self.single.as_deref()
     }
 
     /// Whether a single outbox was selected, instead of all.
     pub(super) const fn is_single(&self) -> bool {
-        matches!(self.extent, Extent::Single(_))
+        self.single.is_some()
     }
 
     /// Whether the configuration has tenants and none was singled out. Commands then print a result for each.
@@ -54,37 +45,34 @@ impl<'a> Selection<'a> {
     /// Lists the selected outboxes that a command may change, including the tenants and queues that only the database
     /// knows.
     pub(super) async fn discover(&self) -> Discovered {
-        match &self.extent {
-            Extent::Single(outbox) => Discovered::single(outbox),
-            Extent::All => discover::all(self.settings).await,
+        match self.single_outbox() {
+            Some(outbox) => Discovered::single(outbox),
+            None => discover::all(self.settings).await,
         }
     }
 
     /// Lists the selected outboxes for a command that only reads. That adds the consumers which are in no
     /// configuration, such as those written in Rust.
     pub(super) async fn discover_readable(&self) -> Discovered {
-        match &self.extent {
-            Extent::Single(outbox) => Discovered::single(outbox),
-            Extent::All => Box::pin(discover::all_readable(self.settings)).await,
+        match self.single_outbox() {
+            Some(outbox) => Discovered::single(outbox),
+            None => Box::pin(discover::all_readable(self.settings)).await,
         }
     }
 
     /// Returns the selected outboxes that are known without asking the database: the single one, or else those of the
     /// configuration. In place of tenants, the configuration has one entry with the settings that they share.
     pub(super) fn known(&self) -> &[Outbox] {
-        match &self.extent {
-            Extent::Single(outbox) => std::slice::from_ref(outbox),
-            Extent::All => &self.settings.outboxes,
+        match self.single_outbox() {
+            Some(outbox) => std::slice::from_ref(outbox),
+            None => &self.settings.outboxes,
         }
     }
 
     /// The outbox on which a command acts by default: the single one, or else the main outbox, or else the first that
     /// is configured.
     pub(super) fn default_outbox(&self) -> &Outbox {
-        match &self.extent {
-            Extent::Single(outbox) => outbox,
-            Extent::All => self.settings.default_outbox(),
-        }
+        &self.known()[0]
     }
 
     /// The [`known`](Self::known) outboxes other than the default one, which is always listed first.

@@ -45,8 +45,8 @@ pub(crate) struct Directory {
 impl Directory {
     pub(super) fn new(deployment: Deployment) -> Self {
         // Tenants *take turns*: each has a relay only while it has work.
-        let takes_turns = matches!(deployment, Deployment::Tenants(_));
-        let shared_config = Arc::new(LocalConfig { takes_turns, ..LocalConfig::default() });
+        let is_tenant = matches!(deployment, Deployment::Tenants(_));
+        let shared_config = Arc::new(LocalConfig { is_tenant, ..LocalConfig::default() });
 
         Self { deployment, rewrite_login: None, shared_config, config_by_name: HashMap::new() }
     }

@@ -48,7 +48,7 @@ pub fn render(relay: &RelayHealth, outside: &Outside) -> String {
     sections::database(&mut text, &outside.database);
     sections::gauges(&mut text, routes);
     sections::unrouted(&mut text, relay);
-    sections::listener(&mut text, outside.listener_up);
+    text.single(&families::LISTENER, outside.listener_up.map(u8::from));
     sections::retention(&mut text, outside.retention);
     sections::capture(&mut text, outside.capture);
     sections::slot(&mut text, outside.database.slot);

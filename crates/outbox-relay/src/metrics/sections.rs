@@ -192,11 +192,6 @@ pub(super) fn unrouted(text: &mut Text, relay: &RelayHealth) {
     text.single(&families::UNROUTED, Some(seconds(age)));
 }
 
-/// Writes whether the relay is listening for commit notifications, or nothing if it only polls.
-pub(super) fn listener(text: &mut Text, is_up: Option<bool>) {
-    text.single(&families::LISTENER, is_up.map(u8::from));
-}
-
 /// Writes the figures of the job that deletes old history rows and dead letters, if it is enabled.
 pub(super) fn retention(text: &mut Text, figures: Option<RetentionFigures>) {
     let Some(retention) = figures else { return };

@@ -110,7 +110,8 @@ impl Discovery {
             .map_err(|error| error.to_string())?;
 
         // No other database shares this budget, so a slow connection attempt delays none.
-        source.list(ConnectTimeout::Long).await
+        let has_long_timeout = true;
+        source.list(has_long_timeout).await
     }
 
     /// Prepares the source for use. Its connections count against `budget`.
@@ -196,8 +197,7 @@ impl Source {
         let mut empty_log = LogLimit::once_per(EMPTY_WARNING_INTERVAL);
 
         loop {
-            let connect_timeout = if has_failed { ConnectTimeout::Long } else { ConnectTimeout::Short };
-            let result = self.list(connect_timeout).await;
+            let result = self.list(has_failed).await;
             has_failed = result.is_err();
 
             let is_empty = result.as_ref().is_ok_and(Vec::is_empty);
@@ -211,34 +211,21 @@ impl Source {
         }
     }
 
-    async fn list(&self, connect_timeout: ConnectTimeout) -> ListResult {
+    /// The timeout for connecting is usually short, so that a database that is down does not delay the others. It is
+    /// long after a failure, and if the connection budget is not shared.
+    async fn list(&self, has_long_timeout: bool) -> ListResult {
         // `Row`'s constructors run the queries. Their futures are large, so they are boxed.
         match &self.0 {
             Kind::Schemas(catalog, patterns) => {
-                let rows = Box::pin(Row::schemas(&catalog.database, patterns, connect_timeout.is_long())).await;
+                let rows = Box::pin(Row::schemas(&catalog.database, patterns, has_long_timeout)).await;
                 Ok(catalog.outboxes_of(rows.map_err(|error| error.to_string())?))
             }
             Kind::Query(catalog, sql) => {
-                let rows = Box::pin(Row::query(&catalog.database, sql, connect_timeout.is_long())).await;
+                let rows = Box::pin(Row::query(&catalog.database, sql, has_long_timeout)).await;
                 Ok(catalog.outboxes_of(rows.map_err(|error| error.to_string())?))
             }
             Kind::Callback(callback) => list_by_callback(callback).await,
         }
-    }
-}
-
-/// How long a source may take to connect to its database.
-#[derive(Clone, Copy, PartialEq, Eq)]
-enum ConnectTimeout {
-    /// The usual one, so that a database that is down does not delay the others.
-    Short,
-    /// For the attempt after a failure, and for a source that shares its connection budget with no other.
-    Long,
-}
-
-impl ConnectTimeout {
-    fn is_long(self) -> bool {
-        self == Self::Long
     }
 }
 

@@ -13,7 +13,7 @@ use outbox_pg::unstable::{Candidate, Usage};
 use tokio::sync::SemaphorePermit;
 use tokio::time::{Instant, sleep, timeout};
 
-use super::ownership::{Decision, Ownership};
+use super::ownership::Ownership;
 use super::relay_status::{self, has_failing_peer, has_work_in_progress, is_owner, is_standby};
 use crate::RelayHealth;
 
@@ -49,10 +49,10 @@ impl Monitor<'_> {
         if self.start_reason == StartReason::Claim {
             // A claiming relay gets no buckets until the owner answers, so it does not count as starting.
             drop(start_permit);
-            match self.wait_for_claim().await {
-                ClaimOutcome::Unanswered => return StopReason::Unanswered,
-                // A relay that has lost gets no buckets, so the checks below soon make it leave.
-                ClaimOutcome::Won | ClaimOutcome::Lost => {}
+
+            // A relay that has been outranked gets no buckets, so the checks below soon make it leave.
+            if !self.is_claim_answered().await {
+                return StopReason::Unanswered;
             }
         } else {
             // A relay that is slow to start carries on, but no longer holds up the others.
@@ -71,18 +71,17 @@ impl Monitor<'_> {
         }
     }
 
-    async fn wait_for_claim(&self) -> ClaimOutcome {
+    /// Waits until the relay has got buckets or has been outranked. Returns `false` if the time is up first, or if the
+    /// relay is on standby because the owner has other routes.
+    async fn is_claim_answered(&self) -> bool {
         let deadline = Instant::now() + CLAIM_TIMEOUT;
 
         loop {
-            if is_owner(self.health) {
-                return ClaimOutcome::Won;
-            }
-            if self.candidate.is_outranked() {
-                return ClaimOutcome::Lost;
+            if is_owner(self.health) || self.candidate.is_outranked() {
+                return true;
             }
             if Instant::now() >= deadline || is_standby(self.health) {
-                return ClaimOutcome::Unanswered;
+                return false;
             }
             sleep(CLAIM_POLL_INTERVAL).await;
         }
@@ -99,7 +98,7 @@ impl Monitor<'_> {
         loop {
             // A relay leaves the outbox once it neither has buckets nor can expect any.
             let has_yielded = relay_status::has_yielded(self.health);
-            if ownership.update(self.health, self.candidate, has_yielded) == Decision::Leave {
+            if ownership.should_leave(self.health, self.candidate, has_yielded) {
                 return StopReason::Left;
             }
 
@@ -149,16 +148,6 @@ pub(super) enum StopReason {
     Unanswered,
     /// The relay could not be built, or its task failed.
     Failed(String),
-}
-
-/// What has become of a claim.
-enum ClaimOutcome {
-    /// The relay has got buckets.
-    Won,
-    /// The relay has been outranked.
-    Lost,
-    /// The time is up, or the relay is on standby because the owner has other routes.
-    Unanswered,
 }
 
 /// Remembers in which of the recent ticks a relay has published an event, or tried to.

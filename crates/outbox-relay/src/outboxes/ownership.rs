@@ -29,13 +29,14 @@ impl Ownership {
         Self { had_yielded: false, awaits_return: false, unowned_since: Instant::now() }
     }
 
-    /// Takes in the relay's current state, and decides whether it stays. It is called once per tick (1 s).
-    pub(super) fn update(&mut self, health: &RelayHealth, candidate: &Candidate, has_yielded: bool) -> Decision {
+    /// Takes in the relay's current state, and returns whether it should leave the outbox to another process. It is
+    /// called once per second.
+    pub(super) fn should_leave(&mut self, health: &RelayHealth, candidate: &Candidate, has_yielded: bool) -> bool {
         // A relay also stops yielding while it still fails, if its peer has become idle and left. It must then leave
         // too. If it kept the outbox, the next event would wait here instead of waking the process that works.
         let has_stopped_yielding = self.had_yielded && !has_yielded;
         if has_stopped_yielding && health.routes().iter().any(fails_alone) {
-            return Decision::Leave;
+            return true;
         }
         self.had_yielded = has_yielded;
 
@@ -48,16 +49,8 @@ impl Ownership {
         if self.awaits_return || is_owner(health) || health.routes().iter().any(may_get_buckets) {
             self.unowned_since = Instant::now();
         }
-        if self.unowned_since.elapsed() >= LEAVE_AFTER { Decision::Leave } else { Decision::Stay }
+        self.unowned_since.elapsed() >= LEAVE_AFTER
     }
-}
-
-/// Whether a relay keeps running on its outbox.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) enum Decision {
-    Stay,
-    /// It leaves the outbox to another process.
-    Leave,
 }
 
 /// Whether this relay is the only one that cannot deliver on the route.

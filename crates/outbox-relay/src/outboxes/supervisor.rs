@@ -183,7 +183,7 @@ impl Supervisor {
         if self.can_deliver != can_deliver {
             self.can_deliver = can_deliver;
             for watched in self.databases.values() {
-                watched.set_may_replace_failing_owners(can_deliver);
+                watched.watcher.replace_failing_owners(can_deliver);
             }
         }
     }
@@ -292,7 +292,7 @@ impl Supervisor {
         let notify = forward_notices(self.sender.clone(), database_id);
         let (watcher, task) = Watcher::new(database.clone(), self.watcher_options, notify);
         let watched = WatchedDatabase { key: Database::key(config), database, watcher, outboxes: HashMap::new() };
-        watched.set_may_replace_failing_owners(self.can_deliver);
+        watched.watcher.replace_failing_owners(self.can_deliver);
 
         self.watcher_tasks.spawn(task.instrument(tracing::error_span!("database", of_outbox = first_outbox)));
         self.databases.insert(database_id, watched);
@@ -463,13 +463,6 @@ struct WatchedDatabase {
     database: Database,
     watcher: Watcher,
     outboxes: HashMap<SchemaName, OutboxId>,
-}
-
-impl WatchedDatabase {
-    /// Sets whether the watcher also reports work on an outbox that another process owns, but fails to deliver.
-    fn set_may_replace_failing_owners(&self, may_replace: bool) {
-        self.watcher.replace_failing_owners(may_replace);
-    }
 }
 
 struct ServedOutbox {

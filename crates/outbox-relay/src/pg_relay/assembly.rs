@@ -330,8 +330,8 @@ impl Recipient {
 }
 
 /// How an idle route learns of new events.
-#[derive(Debug, Clone, Copy)]
-pub(super) enum WakeupMode {
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum WakeupMode {
     /// From commit notifications. In case it misses one, it also polls every `fallback`.
     Doorbell {
         fallback: Duration,

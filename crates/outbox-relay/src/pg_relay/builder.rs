@@ -14,7 +14,8 @@ use outbox_pg::{Partition, PgConfig, SharedConnections};
 use tokio_util::sync::CancellationToken;
 
 use super::PgRelay;
-use super::assembly::{Inherited, Recipient, Settings, WakeupMode};
+pub(crate) use super::assembly::WakeupMode;
+use super::assembly::{Inherited, Recipient, Settings};
 use super::destination::{Destination, queue_route, validated_queue};
 use super::leftovers::{BuiltDrain, DrainFactory};
 use super::role::Role;

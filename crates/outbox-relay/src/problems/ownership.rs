@@ -33,46 +33,33 @@ fn never_run_problem(stored: &StoredState, process: &ProcessState) -> Option<Pro
 }
 
 fn route_problem(stored: &StoredState, process: &ProcessState, route: &str, now: SystemTime) -> Option<Problem> {
-    let problem = match Ownership::of(route, stored, process) {
-        Ownership::Complete => return None,
-        Ownership::Partial { unowned } => Problem::new(Code::Rebalancing, format!("{unowned} buckets have no owner")),
-        Ownership::NoActiveRelay if route_needs_relay(stored, route) => {
+    let problem = match unowned_buckets(route, stored, process) {
+        Some(0) => return None,
+        Some(unowned) => Problem::new(Code::Rebalancing, format!("{unowned} buckets have no owner")),
+        None if route_needs_relay(stored, route) => {
             // A relay that stops leaves no record, so count from the first event that it would have sent. One that is
             // due for a retry may be much older.
             let wait = if stored.retrying == 0 { stored.longest_wait(Subset::OfRoute(route)) } else { None };
             let since = wait.and_then(|wait| start_of(wait, now));
             Problem::new(Code::NoRelay, "no relay has a lease on the route").with_since(since)
         }
-        Ownership::NoActiveRelay => return None,
+        None => return None,
     };
     Some(problem.on_route(route))
 }
 
-/// How many of a route's buckets have an owner.
-enum Ownership {
-    Complete,
-    /// The route has an active relay, but this many buckets, possibly all, have no owner.
-    Partial {
-        unowned: usize,
-    },
-    NoActiveRelay,
-}
-
-impl Ownership {
-    fn of(route: &str, stored: &StoredState, process: &ProcessState) -> Self {
-        let members: Vec<_> = stored.active_members(route).collect();
-        let own_status = process.active_status(route);
-        if members.is_empty() && own_status.is_none() {
-            return Self::NoActiveRelay;
-        }
-
-        // The database's figure may be older than this process's, so take the higher.
-        let in_database: usize = members.iter().map(|member| member.buckets.len()).sum();
-        let in_process = own_status.map_or(0, |status| status.buckets);
-        let owned = in_database.max(in_process);
-
-        if owned < Buckets::COUNT { Self::Partial { unowned: Buckets::COUNT - owned } } else { Self::Complete }
+/// Counts the route's buckets that have no owner. Returns `None` if the route has no active relay.
+fn unowned_buckets(route: &str, stored: &StoredState, process: &ProcessState) -> Option<usize> {
+    let members: Vec<_> = stored.active_members(route).collect();
+    let own_status = process.active_status(route);
+    if members.is_empty() && own_status.is_none() {
+        return None;
     }
+
+    // The database's figure may be older than this process's, so take the higher.
+    let in_database: usize = members.iter().map(|member| member.buckets.len()).sum();
+    let in_process = own_status.map_or(0, |status| status.buckets);
+    Some(Buckets::COUNT.saturating_sub(in_database.max(in_process)))
 }
 
 fn route_needs_relay(stored: &StoredState, route: &str) -> bool {

@@ -21,36 +21,20 @@ const FULL_INTERVAL: Duration = Duration::from_millis(250);
 /// A queue that has had no room for this long is reported as a problem. Shorter waits are ordinary backpressure.
 const FULL_TOO_LONG: Duration = Duration::from_secs(30);
 
-/// One wait for room in the local queue.
-pub(super) struct RoomWait {
-    started: Instant,
-}
+/// Updates `room`, which is used up. Fails if there still is none, and the wait has lasted too long.
+pub(super) async fn recount_or_time_out(
+    room: &mut Room,
+    endpoints: &mut Endpoints,
+    waiting_since: Instant,
+) -> Result<(), IntakeError> {
+    recount_and_pause(room, endpoints).await?;
 
-impl RoomWait {
-    pub(super) fn start_deadline() -> Self {
-        Self { started: Instant::now() }
+    if room.is_used_up() && waiting_since.elapsed() > FULL_TOO_LONG {
+        endpoints.health.is_full.store(true, Relaxed);
+        release_prefetched_messages(room, endpoints).await;
+        return Err(IntakeError::QueueFull { limit: room.limit() });
     }
-
-    /// Updates `room`, which is used up. Fails if there still is none, and this wait has lasted too long.
-    pub(super) async fn recount_and_sleep_or_time_out(
-        &self,
-        room: &mut Room,
-        endpoints: &mut Endpoints,
-    ) -> Result<(), IntakeError> {
-        recount_and_pause(room, endpoints).await?;
-
-        if room.is_used_up() && self.started.elapsed() > FULL_TOO_LONG {
-            endpoints.health.is_full.store(true, Relaxed);
-            release_prefetched_messages(room, endpoints).await;
-            return Err(IntakeError::QueueFull { limit: room.limit() });
-        }
-        Ok(())
-    }
-
-    /// Ends the wait, because there is room.
-    pub(super) fn report_not_full(self, endpoints: &Endpoints) {
-        endpoints.health.is_full.store(false, Relaxed);
-    }
+    Ok(())
 }
 
 /// Counts the queue, and then pauses if it is full or nearly full.

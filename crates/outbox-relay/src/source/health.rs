@@ -72,7 +72,7 @@ impl IntakeHealth {
     /// Returns a problem if a subscription cannot track its position at the broker, so that a gap could go unnoticed.
     fn untracked(&self) -> Option<Problem> {
         self.subscriptions.iter().find_map(|subscription| {
-            let cause = subscription.tracking_state().tracking_problem()?;
+            let cause = subscription.tracking_state().limitation?;
             Some(Problem::new(Code::PositionsUntracked, self.with_name(subscription, cause)))
         })
     }

@@ -8,6 +8,7 @@
 //! An empty round says nothing about storing or acknowledging, so it does not end the problem of a failed batch.
 
 use std::sync::Arc;
+use std::sync::atomic::Ordering::Relaxed;
 use std::time::Duration;
 
 use outbox_core::{Coverage, Delivery, Position, Subscriber};
@@ -15,7 +16,7 @@ use tokio::time::{Instant, sleep, timeout};
 use tokio_util::sync::CancellationToken;
 
 use super::admission::{Counts, Gate};
-use super::backpressure::RoomWait;
+use super::backpressure::recount_or_time_out;
 use super::batch_decoding::decode_batch;
 use super::batch_writer::{BatchOutcome, BatchWriter};
 use super::database::Database;
@@ -149,15 +150,15 @@ impl Intake {
     /// Runs the surveys that fall due, until the local queue has room for an event. Fails if that takes too long.
     async fn survey_and_wait_for_room(&mut self) -> Result<(), IntakeError> {
         // The time that the surveys take counts towards the deadline.
-        let wait = RoomWait::start_deadline();
+        let waiting_since = Instant::now();
         self.surveyor.survey_if_due(&mut self.endpoints).await?;
 
         while self.room.is_used_up() {
-            wait.recount_and_sleep_or_time_out(&mut self.room, &mut self.endpoints).await?;
+            recount_or_time_out(&mut self.room, &mut self.endpoints, waiting_since).await?;
             self.surveyor.survey_if_due(&mut self.endpoints).await?;
         }
 
-        wait.report_not_full(&self.endpoints);
+        self.endpoints.health.is_full.store(false, Relaxed);
         Ok(())
     }
 

@@ -20,7 +20,8 @@ use super::tracker::SubscriptionNames;
 /// One intake per subscription, and the parts of each that other tasks use too.
 #[derive(Debug)]
 pub(super) struct Intakes {
-    intakes: Exclusive<Vec<Intake>>,
+    /// The mutex is never locked. It makes a source `Sync`, which a subscriber is not.
+    intakes: Mutex<Vec<Intake>>,
     /// Each decodes the messages of one intake, and skips those that the consumer ignores.
     pub(super) gates: Vec<Arc<Gate>>,
     pub(super) subscription_healths: Vec<Arc<SubscriptionHealth>>,
@@ -51,7 +52,7 @@ impl Intakes {
 
         let gates = intakes.iter().map(Intake::gate).collect();
         let subscription_healths = intakes.iter().map(Intake::health).collect();
-        Ok(Self { intakes: Exclusive::new(intakes), gates, subscription_healths, subscription_names, pools })
+        Ok(Self { intakes: Mutex::new(intakes), gates, subscription_healths, subscription_names, pools })
     }
 
     /// Lets the intakes use the idle connections of the relay's `store` to check their stored positions.
@@ -101,18 +102,4 @@ fn build_intake(
 fn subscription_key(subscriber: &dyn Subscriber, index: usize) -> SubscriptionKey {
     let name = subscriber.subscription().unwrap_or_else(|| format!("subscriber {}", index + 1));
     SubscriptionKey { id: derived_id("subscription", &name).as_uuid(), name }
-}
-
-/// Makes a value `Sync` by allowing only exclusive access to it. A source must be `Sync`, and a subscriber is not.
-#[derive(Debug)]
-struct Exclusive<T>(Mutex<T>);
-
-impl<T> Exclusive<T> {
-    const fn new(value: T) -> Self {
-        Self(Mutex::new(value))
-    }
-
-    fn get_mut(&mut self) -> &mut T {
-        self.0.get_mut()
-    }
 }

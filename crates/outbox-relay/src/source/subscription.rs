@@ -286,20 +286,13 @@ pub(super) struct TrackingState {
     pub(super) lag: Option<u64>,
     /// Whether this replica's subscriber leaves all messages to another replica for now.
     pub(super) is_standby: bool,
-    /// What keeps the subscriber from reporting positions.
-    limitation: Option<String>,
+    /// What keeps the subscriber from reporting positions, so that a failover or a gap could go unnoticed.
+    pub(super) limitation: Option<String>,
     /// The gaps of all the consumer's subscriptions, including former ones.
     pub(super) gaps: Vec<Gap>,
     /// Whether any survey has succeeded.
     has_surveyed: bool,
     has_last_survey_failed: bool,
-}
-
-impl TrackingState {
-    /// Returns what keeps positions from being tracked, so that a failover or a gap could go unnoticed.
-    pub(super) fn tracking_problem(&self) -> Option<String> {
-        self.limitation.clone()
-    }
 }
 
 /// Returns the end of a gap. An empty range means that the end is unknown, as after a partition was recreated or

@@ -15,24 +15,14 @@ use super::status::RouteStatus;
 /// A handle to a route's status and counters. Cheap to clone and query; never accesses the database.
 #[derive(Debug, Clone)]
 pub struct RouteHealth {
-    name: String,
-    status: watch::Receiver<RouteStatus>,
+    pub(super) name: String,
+    pub(super) status: watch::Receiver<RouteStatus>,
     pub(crate) counters: Arc<LiveCounters>,
     pub(crate) gauges: Arc<LiveGauges>,
-    heartbeat: Arc<Heartbeat>,
+    pub(super) heartbeat: Arc<Heartbeat>,
 }
 
 impl RouteHealth {
-    pub(crate) fn new(
-        name: String,
-        status: watch::Receiver<RouteStatus>,
-        counters: Arc<LiveCounters>,
-        gauges: Arc<LiveGauges>,
-        heartbeat: Arc<Heartbeat>,
-    ) -> Self {
-        Self { name, status, counters, gauges, heartbeat }
-    }
-
     /// The route's name.
     #[must_use]
     pub fn name(&self) -> &str {

@@ -79,13 +79,8 @@ impl OutageLog {
 
         let errors = outage.errors;
         let seconds = (now - outage.since).as_secs_f64();
-        let route = &self.route;
-        match self.limit.take_suppressed(now) {
-            None => tracing::info!(route, errors, seconds, "{} has recovered", self.what),
-            Some(more) => {
-                tracing::info!(route, errors, seconds, untold_outages = more, "{} has recovered", self.what);
-            }
-        }
+        let untold_outages = self.limit.take_suppressed(now);
+        tracing::info!(route = self.route, errors, seconds, untold_outages, "{} has recovered", self.what);
         true
     }
 }

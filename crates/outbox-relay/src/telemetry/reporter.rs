@@ -78,13 +78,13 @@ impl Reporter {
     }
 
     pub(crate) fn health(&self) -> RouteHealth {
-        RouteHealth::new(
-            self.route.clone(),
-            self.subscribe(),
-            Arc::clone(&self.counters),
-            Arc::clone(&self.gauges),
-            Arc::clone(&self.heartbeat),
-        )
+        RouteHealth {
+            name: self.route.clone(),
+            status: self.subscribe(),
+            counters: Arc::clone(&self.counters),
+            gauges: Arc::clone(&self.gauges),
+            heartbeat: Arc::clone(&self.heartbeat),
+        }
     }
 
     /// Applies a change to the status, and notifies subscribers only if that makes a difference.

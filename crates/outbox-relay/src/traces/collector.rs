@@ -23,7 +23,7 @@ use prost::Message as _;
 use tokio::time::{Instant, sleep_until};
 
 use super::config::Target;
-use super::outage::{Outage, ToLog};
+use super::outage::Outage;
 
 /// Total timeout for connecting, sending and receiving. This is the OpenTelemetry default.
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(10);
@@ -92,7 +92,7 @@ impl Collector {
 
     /// Logs the start of an outage. Of the collector's URL, only the host and port are safe to log.
     fn record_failure(&self, error: &str) {
-        if self.outage.lock().record_failure(Instant::now()) == ToLog::OutageStart {
+        if self.outage.lock().record_failure(Instant::now()) {
             let collector = self.target.uri.authority().map_or("", |authority| authority.as_str());
             tracing::warn!(collector, error, "trace export failed; event delivery is unaffected");
         }
@@ -101,7 +101,7 @@ impl Collector {
     /// Logs the end of an outage, or else the spans that were lost without one. Either message resets the count.
     fn record_success(&self) {
         let mut outage = self.outage.lock();
-        if outage.record_success() == ToLog::Recovery {
+        if outage.record_success() {
             let lost = self.lost.swap(0, Relaxed);
             tracing::info!(lost, "trace export has recovered");
         } else if self.lost.load(Relaxed) > 0 && outage.take_warning_permit(Instant::now()) {

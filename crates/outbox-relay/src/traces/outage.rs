@@ -21,14 +21,15 @@ pub(super) struct Outage {
 }
 
 impl Outage {
-    pub(super) fn record_failure(&mut self, now: Instant) -> ToLog {
+    /// Returns whether to log that an outage has started.
+    pub(super) fn record_failure(&mut self, now: Instant) -> bool {
         if self.is_failing {
-            return ToLog::Nothing;
+            return false;
         }
 
         self.is_failing = true;
         self.is_logged = self.take_warning_permit(now);
-        if self.is_logged { ToLog::OutageStart } else { ToLog::Nothing }
+        self.is_logged
     }
 
     /// Returns whether the rate limit allows a warning now. If so, that warning counts against the limit.
@@ -36,19 +37,12 @@ impl Outage {
         self.limit.get_or_insert_with(|| LogLimit::once_per(WARNING_INTERVAL)).permit(now)
     }
 
-    pub(super) fn record_success(&mut self) -> ToLog {
+    /// Returns whether to log that an outage has ended.
+    pub(super) fn record_success(&mut self) -> bool {
         let ends_logged_outage = self.is_failing && self.is_logged;
         self.is_failing = false;
-        if ends_logged_outage { ToLog::Recovery } else { ToLog::Nothing }
+        ends_logged_outage
     }
-}
-
-/// What the caller should log about the result of an export.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) enum ToLog {
-    OutageStart,
-    Recovery,
-    Nothing,
 }
 
 #[cfg(test)]
@@ -59,14 +53,13 @@ mod tests {
     fn collector_outage_is_logged_once_and_warnings_about_recurring_outages_are_rate_limited() {
         let begun = Instant::now();
         let mut outage = Outage::default();
-        assert_eq!(outage.record_success(), ToLog::Nothing);
-        let warnings =
-            (0..100).filter(|n| outage.record_failure(begun + Duration::from_secs(*n)) == ToLog::OutageStart).count();
-        assert_eq!((warnings, outage.record_success(), outage.record_success()), (1, ToLog::Recovery, ToLog::Nothing));
+        assert!(!outage.record_success());
+        let warnings = (0..100).filter(|n| outage.record_failure(begun + Duration::from_secs(*n))).count();
+        assert_eq!((warnings, outage.record_success(), outage.record_success()), (1, true, false));
         let mut lines = 0;
         for second in 100..700 {
-            lines += usize::from(outage.record_failure(begun + Duration::from_secs(second)) == ToLog::OutageStart);
-            lines += usize::from(outage.record_success() == ToLog::Recovery);
+            lines += usize::from(outage.record_failure(begun + Duration::from_secs(second)));
+            lines += usize::from(outage.record_success());
         }
         assert_eq!(lines, 2, "one more outage, after ten minutes");
     }

@@ -66,14 +66,6 @@ fn direct_into_queue(change: &mut Change, route: &str, queue: &Queue) {
     change.into = Some(queue.schema().clone());
 }
 
-/// Whether this command resumes the queue when it has copied the events.
-enum ResumeAfterwards {
-    /// The pause is that of this command, or of an earlier run of it that did not finish.
-    Yes,
-    /// An operator has paused or resumed the queue, and so decides about it.
-    No,
-}
-
 /// The steps of a backfill into one queue.
 struct Backfill<'a> {
     queue_admin: AdminService,
@@ -95,17 +87,16 @@ impl Backfill<'_> {
         self.check_set_up().await?;
         self.check_not_late().await?;
 
-        let resume_afterwards = self.pause().await?;
+        let resumes_afterwards = self.pause().await?;
         let affected = Box::pin(self.copy_when_ready(outbox_admin, bulk, lease)).await.map_err(|error| {
             error.context(&format!("`{name}` stays paused until you repeat this command or resume it"))
         })?;
 
-        let text = match resume_afterwards {
-            ResumeAfterwards::Yes => {
-                self.resume().await?;
-                format!("{affected} will be sent to {name}")
-            }
-            ResumeAfterwards::No => format!("{affected} will be sent to {name} after {}", resume_command(self.queue)),
+        let text = if resumes_afterwards {
+            self.resume().await?;
+            format!("{affected} will be sent to {name}")
+        } else {
+            format!("{affected} will be sent to {name} after {}", resume_command(self.queue))
         };
         report(output, &text, affected)
     }
@@ -131,20 +122,19 @@ impl Backfill<'_> {
         )))
     }
 
-    /// Pauses the queue, unless it is paused already.
-    async fn pause(&mut self) -> Result<ResumeAfterwards, CommandError> {
+    /// Pauses the queue's one route, which has the queue's name, unless it is paused already.
+    ///
+    /// Returns whether the pause is that of this command, or of an earlier run of it that did not finish. Otherwise an
+    /// operator has paused or resumed the queue, and so decides when it resumes.
+    async fn pause(&mut self) -> Result<bool, CommandError> {
         let reason = Some(BACKFILL_REASON.to_owned());
-        let change = RouteChange { route: route_name(self.queue).to_owned(), paused: true, reason, actor: os_user() };
+        let change = RouteChange { route: self.queue.name().to_owned(), paused: true, reason, actor: os_user() };
         self.queue_admin.store_route_change(change).await?;
 
         // An existing pause keeps its reason, so the stored reason shows whose pause is in effect.
         let routes = self.queue_admin.list_routes().await?.items;
-        let pause =
-            routes.iter().find(|route| route.name == route_name(self.queue)).and_then(|route| route.pause.as_ref());
-        match pause {
-            Some(pause) if pause.reason == BACKFILL_REASON => Ok(ResumeAfterwards::Yes),
-            Some(_) | None => Ok(ResumeAfterwards::No),
-        }
+        let pause = routes.iter().find(|route| route.name == self.queue.name()).and_then(|route| route.pause.as_ref());
+        Ok(pause.is_some_and(|pause| pause.reason == BACKFILL_REASON))
     }
 
     /// Waits until the queue is active and paused, and then copies the history into it. Returns the number of events.
@@ -180,7 +170,7 @@ impl Backfill<'_> {
     async fn await_all_relays_paused(&mut self) -> Result<(), CommandError> {
         loop {
             // This waits only for a limited time, and then returns warnings if the pause has not taken effect.
-            let warnings = self.queue_admin.await_pause(route_name(self.queue)).await?;
+            let warnings = self.queue_admin.await_pause(self.queue.name()).await?;
             let Some(warning) = warnings.first() else { return Ok(()) };
 
             eprintln!("waiting for the pause to take effect: {}", one_line(warning));
@@ -189,7 +179,7 @@ impl Backfill<'_> {
     }
 
     async fn resume(&mut self) -> Result<(), CommandError> {
-        let route = route_name(self.queue).to_owned();
+        let route = self.queue.name().to_owned();
         let reason = Some("backfill complete".to_owned());
         self.queue_admin.store_route_change(RouteChange { route, paused: false, reason, actor: os_user() }).await?;
         Ok(())
@@ -214,13 +204,8 @@ async fn await_activation(outbox_admin: &mut AdminService, queue: &Queue) -> Res
     }
 }
 
-/// A queue has one route, which has the queue's name.
-fn route_name(queue: &Queue) -> &str {
-    queue.name()
-}
-
 fn resume_command(queue: &Queue) -> String {
-    let route = route_name(queue);
+    let route = queue.name();
     program::add_flags_for_outbox(&format!("`outbox-relay routes resume {route}`"), queue.name())
 }
 

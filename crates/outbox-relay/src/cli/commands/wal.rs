@@ -10,7 +10,7 @@ use outbox_pg::wal::{CaptureStatus, InitProgress, Start};
 use serde_json::json;
 
 use crate::admin::failure::CommandError;
-use crate::admin::{CaptureService, length_warnings};
+use crate::admin::{CaptureService, length_warnings, to_operator};
 use crate::cli::bulk::change::os_user;
 use crate::cli::print::output::{Output, print, print_report};
 use crate::cli::settings::parse_duration;
@@ -213,10 +213,7 @@ fn warn_and_build_operator(reason: Option<String>) -> Operator {
         eprintln!("warning: {warning}");
     }
 
-    let mut operator = Operator::default();
-    operator.os_user = os_user();
-    operator.reason = reason;
-    operator
+    to_operator(reason, os_user())
 }
 
 fn status_text(status: &CaptureStatus) -> String {

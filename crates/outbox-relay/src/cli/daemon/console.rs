@@ -25,7 +25,7 @@ pub(crate) async fn run(settings: &Settings, selected: &[Outbox]) -> Result<(), 
             let observer = outboxes::builder(settings, tenants)
                 .build_observer()
                 .map_err(|error| invalid(InvalidInput::new(error.field.into_owned(), error.problem)))?;
-            let router = outboxes::router(&observer, Server::auth(settings), settings);
+            let router = outboxes::with_login(AdminRouter::for_outboxes(&observer, Server::auth(settings)), settings);
 
             let _observing = AbortOnDropHandle::new(tokio::spawn(observer.run(std::future::pending::<()>())));
             serve(server, router, settings, selected, &shutdown).await

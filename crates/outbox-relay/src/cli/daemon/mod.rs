@@ -24,7 +24,7 @@ use self::server::Server;
 use self::traces::Tracer;
 use crate::admin::failure::{CommandError, with_causes};
 use crate::cli::brokers::{self, Transforms};
-use crate::cli::settings::{InvalidInput, Outbox, OutboxKind, Settings, TenantDiscovery, Wakeup, for_admin};
+use crate::cli::settings::{InvalidInput, Outbox, OutboxKind, Settings, TenantDiscovery, WakeupMode, for_admin};
 use crate::http::{AdminRouter, Auth};
 use crate::outboxes::PgOutboxes;
 use crate::pg_relay::target::Target;
@@ -208,8 +208,8 @@ fn relay_builder(
 
     // The doorbell is the `NOTIFY` with which a commit wakes an idle relay.
     builder = match settings.wakeup {
-        Wakeup::Doorbell { fallback } => builder.with_doorbell(fallback),
-        Wakeup::Poll => builder.without_doorbell(),
+        WakeupMode::Doorbell { fallback } => builder.with_doorbell(fallback),
+        WakeupMode::Poll => builder.without_doorbell(),
     };
 
     if let Some(history) = outbox.history {

@@ -3,8 +3,8 @@
 use outbox_pg::PgConfig;
 use outbox_pg::outboxes::Database;
 
-use crate::cli::settings::{Settings, TenantDiscovery, Wakeup};
-use crate::http::{AdminRouter, Auth};
+use crate::cli::settings::{Settings, TenantDiscovery, WakeupMode};
+use crate::http::AdminRouter;
 use crate::outboxes::{PgOutboxes, PgOutboxesBuilder};
 
 /// Returns a builder with everything but the routes.
@@ -21,7 +21,7 @@ pub(super) fn builder(settings: &Settings, outboxes: &TenantDiscovery) -> PgOutb
         .with_sleep_after(outboxes.sleep_after)
         .with_poll_interval(outboxes.poll_interval);
 
-    if settings.wakeup == Wakeup::Poll {
+    if settings.wakeup == WakeupMode::Poll {
         builder = builder.without_doorbell();
     }
     if let Some(history) = settings.tenant_template().history {
@@ -31,10 +31,6 @@ pub(super) fn builder(settings: &Settings, outboxes: &TenantDiscovery) -> PgOutb
         builder = builder.with_dead_letter_retention(keep);
     }
     builder
-}
-
-pub(super) fn router(relay: &PgOutboxes, auth: Auth, settings: &Settings) -> AdminRouter {
-    with_login(AdminRouter::for_outboxes(relay, auth), settings)
 }
 
 /// Makes the router use `admin.database_url` for the outboxes that are reached through `database.url`.

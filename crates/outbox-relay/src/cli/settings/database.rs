@@ -42,10 +42,7 @@ pub(super) fn read(
         pg = pg.with_ca_file(file);
     }
 
-    match url {
-        Some(_) => Some(DatabaseSection::Configured(pg)),
-        None => Some(DatabaseSection::Placeholder(pg)),
-    }
+    Some(DatabaseSection { pg, has_url: url.is_some() })
 }
 
 /// Reports a missing `database.url`.
@@ -57,34 +54,21 @@ pub(super) fn require_url(lookup: &Lookup<'_>, problems: &mut Vec<InvalidInput>)
 }
 
 /// The connection settings of the section.
-pub(super) enum DatabaseSection {
-    /// `database.url` is set.
-    Configured(PgConfig),
-    /// The URL is [`PLACEHOLDER_URL`]. The other settings still apply to the URLs of `outboxes.databases`.
-    Placeholder(PgConfig),
+pub(super) struct DatabaseSection {
+    /// Without `database.url`, this has [`PLACEHOLDER_URL`]. The other settings still apply to the URLs of
+    /// `outboxes.databases`.
+    pub(super) pg: PgConfig,
+    has_url: bool,
 }
 
 impl DatabaseSection {
-    pub(super) const fn config_or_placeholder(&self) -> &PgConfig {
-        match self {
-            Self::Configured(pg) | Self::Placeholder(pg) => pg,
-        }
-    }
-
     /// How the relay logs in, if `database.url` is set.
-    pub(super) const fn login(&self) -> Option<&PgConfig> {
-        match self {
-            Self::Configured(pg) => Some(pg),
-            Self::Placeholder(_) => None,
-        }
+    pub(super) fn login(&self) -> Option<&PgConfig> {
+        self.has_url.then_some(&self.pg)
     }
 
     pub(super) fn into_database(self, operator_login: Option<Arc<PgConfig>>) -> Database {
-        let schema = self.config_or_placeholder().schema.clone();
-        match self {
-            Self::Configured(pg) => Database { schema, pg: Some(pg), operator_login },
-            Self::Placeholder(_) => Database { schema, pg: None, operator_login },
-        }
+        Database { schema: self.pg.schema.clone(), pg: self.has_url.then_some(self.pg), operator_login }
     }
 }
 

@@ -8,7 +8,7 @@ use std::sync::Arc;
 use outbox_core::wire::Format;
 use outbox_pg::wal::{CaptureAdmin, DebeziumOutput};
 
-use super::{Outbox, OutboxKind, RouteSettings, Settings, Wakeup};
+use super::{DestinationSettings, Outbox, OutboxKind, RouteSettings, Settings, WakeupMode};
 use crate::Ordering;
 use crate::admin::check::Requirements;
 use crate::admin::{AdminError, AdminService, CaptureService, ErrorCode, Limits, LocalConfig, LocalDestination};
@@ -23,7 +23,7 @@ pub(crate) fn local_config(outbox: &Outbox) -> LocalConfig {
         subject: Arc::new(subject(outbox)),
         keeps_history: outbox.history.is_some(),
         // A tenant has a relay only while it has work.
-        takes_turns: outbox.is_tenant(),
+        is_tenant: outbox.is_tenant(),
     }
 }
 
@@ -63,10 +63,7 @@ pub(crate) fn subject(outbox: &Outbox) -> Subject {
 
 /// Whether a consumer's route publishes to another broker, instead of calling a handler or delivering nothing.
 fn is_bridge(route: &RouteSettings) -> bool {
-    route
-        .destinations
-        .iter()
-        .any(|destination| destination.broker.name() != "webhook" && !destination.broker.discards())
+    route.destinations.iter().any(DestinationSettings::is_broker)
 }
 
 /// Returns the outbox's admin service, which logs in as the relay does.
@@ -89,8 +86,8 @@ pub(crate) fn requirements<'a>(settings: &'a Settings, outbox: &Outbox) -> Requi
         expires_dead_letters: settings.dead_letter_retention.is_some(),
         captures: settings.capture.is_some(),
         doorbell_fallback: match settings.wakeup {
-            Wakeup::Doorbell { fallback } => Some(fallback),
-            Wakeup::Poll => None,
+            WakeupMode::Doorbell { fallback } => Some(fallback),
+            WakeupMode::Poll => None,
         },
         relay_login: settings.database.pg.as_ref(),
         api_login: if serves_api { settings.admin.pg.as_ref() } else { None },

@@ -102,6 +102,7 @@ pub(crate) use self::show::Shown;
 pub(crate) use self::source_address::SourceAddress;
 pub(crate) use self::table::Table;
 pub(crate) use crate::admin::failure::problem::{InvalidInput, joined};
+pub(crate) use crate::pg_relay::builder::WakeupMode;
 
 use self::path::Scope;
 use self::registry::Registry;
@@ -123,7 +124,7 @@ pub(crate) struct Settings {
     pub(crate) tenant_discovery: Option<TenantDiscovery>,
     /// `relay.name`, which identifies this process in logs and in the `relays` table.
     pub(crate) relay_name: String,
-    pub(crate) wakeup: Wakeup,
+    pub(crate) wakeup: WakeupMode,
     pub(crate) crash_detection: bool,
     /// `None` keeps dead letters indefinitely.
     pub(crate) dead_letter_retention: Option<Duration>,
@@ -276,18 +277,6 @@ pub(crate) struct Admin {
     pub(crate) pg: Option<PgConfig>,
 }
 
-/// How an idle relay detects new events.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum Wakeup {
-    /// The relay listens for the doorbell.
-    Doorbell {
-        /// The polling interval that finds events whose notification was missed.
-        fallback: Duration,
-    },
-    /// The relay polls at each route's `poll_interval`.
-    Poll,
-}
-
 /// The `[history]` section: how long published events are kept.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) struct History {
@@ -356,6 +345,11 @@ pub(crate) struct DestinationSettings {
 }
 
 impl DestinationSettings {
+    /// Whether a consumer could subscribe to this destination.
+    pub(crate) fn is_broker(&self) -> bool {
+        self.broker.name() != "webhook" && !self.broker.discards()
+    }
+
     /// Names the route and the destination for messages.
     pub(crate) fn label(&self) -> String {
         let destination = self.name.as_ref().map(|name| format!(", destination `{name}`")).unwrap_or_default();

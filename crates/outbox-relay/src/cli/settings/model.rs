@@ -18,7 +18,7 @@ use super::keys::Value;
 use super::lookup::Lookup;
 use super::route_list::RouteList;
 use super::section::Section;
-use super::{Admin, History, Log, LogFormat, Needs, Settings, Wakeup, format_duration};
+use super::{Admin, History, Log, LogFormat, Needs, Settings, WakeupMode, format_duration};
 use super::{admin, capture, database, outbox_list, outboxes, show, traces};
 use crate::admin::failure::problem::InvalidInput;
 use crate::pg_relay::builder::{DOORBELL_FALLBACK, RETENTION_PERIODS};
@@ -38,7 +38,7 @@ pub(super) fn build(
         return Err(problems);
     };
 
-    let tenant_discovery = outboxes::read(lookup, database_section.config_or_placeholder(), &mut problems);
+    let tenant_discovery = outboxes::read(lookup, &database_section.pg, &mut problems);
     let process = ProcessSections::read(lookup, database_section.login(), &mut problems);
     let history = read_history(lookup, &mut problems);
     let top_level_database = database_section.into_database(process.operator_login(lookup));
@@ -143,11 +143,11 @@ fn read_retention(section: &Section<'_>, problems: &mut Vec<InvalidInput>) -> Op
     Some(keep)
 }
 
-fn read_wakeup(relay: &Section<'_>) -> Wakeup {
+fn read_wakeup(relay: &Section<'_>) -> WakeupMode {
     if relay.is_choice("wakeup", "poll") {
-        Wakeup::Poll
+        WakeupMode::Poll
     } else {
-        Wakeup::Doorbell { fallback: relay.duration("poll_interval").unwrap_or(DOORBELL_FALLBACK) }
+        WakeupMode::Doorbell { fallback: relay.duration("poll_interval").unwrap_or(DOORBELL_FALLBACK) }
     }
 }
 

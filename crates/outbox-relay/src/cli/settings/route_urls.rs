@@ -76,13 +76,6 @@ struct ReloadingCredential {
     origin: Origin,
 }
 
-/// Where the value of an option comes from.
-#[derive(PartialEq, Eq)]
-enum Winner {
-    Url,
-    KeyOutsideUrl,
-}
-
 impl RouteUrl {
     /// Adds the URL's broker and options to `merged`. Returns the credentials among them that must be reloaded.
     fn expand(&self, merged: &mut MergedValues) -> Result<Vec<ReloadingCredential>, InvalidInput> {
@@ -151,7 +144,7 @@ impl RouteUrl {
 
         // `password` and `password_file` are one setting, whose canonical name is `password`.
         let canonical_name = definition.key.name;
-        if self.choose_winner(merged, &table.child(canonical_name))? == Winner::KeyOutsideUrl {
+        if !self.outranks(merged, &table.child(canonical_name))? {
             return Ok(None);
         }
 
@@ -168,14 +161,14 @@ impl RouteUrl {
         }
     }
 
-    /// Compares the URL's precedence with that of the key at `path`, or of its `_file` form, if one is set. Fails if
-    /// they are equal.
-    fn choose_winner(&self, merged: &MergedValues, path: &KeyPath) -> Result<Winner, InvalidInput> {
-        let Some((other_path, other)) = merged.find_either_form(path) else { return Ok(Winner::Url) };
+    /// Whether the URL takes precedence over the key at `path`, or its `_file` form, if one is set. Fails if their
+    /// precedence is equal.
+    fn outranks(&self, merged: &MergedValues, path: &KeyPath) -> Result<bool, InvalidInput> {
+        let Some((other_path, other)) = merged.find_either_form(path) else { return Ok(true) };
 
         match self.entry.origin.precedence().cmp(&other.origin.precedence()) {
-            Ordering::Greater => Ok(Winner::Url),
-            Ordering::Less => Ok(Winner::KeyOutsideUrl),
+            Ordering::Greater => Ok(true),
+            Ordering::Less => Ok(false),
             Ordering::Equal => Err(self.invalid(format!("contradicts `{other_path}`, which is set in the same place"))),
         }
     }

@@ -20,15 +20,15 @@ pub(super) fn read(
     broker: &Table,
 ) -> Result<Option<MessageTemplate>, InvalidInput> {
     let mut template: Option<MessageTemplate> = None;
-    for part in [Part::Headers, Part::Body, Part::ContentType] {
-        let path = lookup.merged.inherited_path(scope, part.key());
+    for name in ["headers", "body", "content_type"] {
+        let path = lookup.merged.inherited_path(scope, name);
         let Some(text) = lookup.text(&path) else { continue };
 
         let so_far = template.unwrap_or_default();
-        let extended = match part {
-            Part::Headers => with_headers(so_far, &text, format, broker),
-            Part::Body => with_body(so_far, &text),
-            Part::ContentType => with_content_type(so_far, &text, format),
+        let extended = match name {
+            "headers" => with_headers(so_far, &text, format, broker),
+            "body" => with_body(so_far, &text),
+            _ => with_content_type(so_far, &text, format),
         };
 
         match extended {
@@ -41,24 +41,6 @@ pub(super) fn read(
         }
     }
     Ok(template)
-}
-
-/// A part of a message template, which one key sets.
-#[derive(Clone, Copy)]
-enum Part {
-    Headers,
-    Body,
-    ContentType,
-}
-
-impl Part {
-    const fn key(self) -> &'static str {
-        match self {
-            Self::Headers => "headers",
-            Self::Body => "body",
-            Self::ContentType => "content_type",
-        }
-    }
 }
 
 fn with_headers(

@@ -178,14 +178,14 @@ async fn list_routes(call: OutboxCall, _: Query<NoFields>) -> Reply<RouteList> {
 /// Pause a route on all relays, and wait up to 7 s until they have seen the pause
 #[utoipa::path(post, path = "/routes/pause", request_body = ChangeRoute, responses((status = OK, body = RouteChanged)))]
 async fn pause_route(call: OutboxCall, Body(body): Body<ChangeRoute>) -> Reply<RouteChanged> {
-    call.change_route(body.into_pause()?).await.map(Json)
+    call.change_route(body.into_change(true)?).await.map(Json)
 }
 
 /// Resume a paused route
 #[utoipa::path(post, path = "/routes/resume", request_body = ChangeRoute,
     responses((status = OK, body = RouteChanged)))]
 async fn resume_route(call: OutboxCall, Body(body): Body<ChangeRoute>) -> Reply<RouteChanged> {
-    call.change_route(body.into_resume()?).await.map(Json)
+    call.change_route(body.into_change(false)?).await.map(Json)
 }
 
 /// List operator changes, newest first

@@ -195,14 +195,8 @@ pub(super) struct ChangeRoute {
 }
 
 impl ChangeRoute {
-    pub(super) fn into_pause(self) -> Result<admin::RouteChange, AdminError> {
-        let change = admin::RouteChange { route: self.route, paused: true, reason: self.reason, actor: self.actor };
-        change.validate()?;
-        Ok(change)
-    }
-
-    pub(super) fn into_resume(self) -> Result<admin::RouteChange, AdminError> {
-        let change = admin::RouteChange { route: self.route, paused: false, reason: self.reason, actor: self.actor };
+    pub(super) fn into_change(self, paused: bool) -> Result<admin::RouteChange, AdminError> {
+        let change = admin::RouteChange { route: self.route, paused, reason: self.reason, actor: self.actor };
         change.validate()?;
         Ok(change)
     }

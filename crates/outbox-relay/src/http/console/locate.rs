@@ -230,7 +230,7 @@ fn destination_places(origin: &Place, mut queues: Vec<Place>, routes: &[Route]) 
     let Some(route) = event_route(origin, &queues, routes) else { return queues };
 
     // Only a running relay reports where a route publishes to.
-    let are_destinations_known = !route.addresses().is_empty();
+    let are_destinations_known = !route.destinations.is_empty();
     if !are_destinations_known {
         return queues;
     }

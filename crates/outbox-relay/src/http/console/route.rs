@@ -50,7 +50,7 @@ pub(super) async fn page(call: OutboxCall, Extension(user): Extension<User>, par
     };
 
     // Each relay reports one address, even for a route that fans out to several destinations.
-    let relays_disagree = route.addresses().len() > 1;
+    let relays_disagree = route.destinations.len() > 1;
 
     let body = html! {
         (heading(text(&route.name), routes::filter_cell(&route), actions(&route, &user)))
@@ -148,8 +148,8 @@ fn facts(route: &Route) -> Html {
 
             dt { "Destination" }
             dd {
-                @for address in route.addresses() { div { (text_with_code(address)) } }
-                @if route.addresses().is_empty() { (NOT_REPORTED) }
+                @for address in &route.destinations { div { (text_with_code(address)) } }
+                @if route.destinations.is_empty() { (NOT_REPORTED) }
             }
 
             dt { "Rate" }

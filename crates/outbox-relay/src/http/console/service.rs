@@ -176,7 +176,7 @@ fn name_cell(directory: &Directory, snapshot: &Snapshot) -> Html {
     };
     // A queue stands in for its destination, so it shows the address that its own route publishes to.
     let address =
-        if outbox.is_queue() { snapshot.routes().iter().find_map(|route| route.addresses().first()) } else { None };
+        if outbox.is_queue() { snapshot.routes().iter().find_map(|route| route.destinations.first()) } else { None };
 
     html! {
         strong { (outbox_link(directory, outbox, OVERVIEW_PAGE, &names::outbox(directory, outbox))) }
@@ -241,7 +241,7 @@ fn route_row(directory: &Directory, snapshot: &Snapshot, route: &Route) -> Row {
         name: html! {
             a href=(url) { (text(&names::route(directory, &snapshot.outbox, &route.name))) }
             @if route.fan_out.is_empty() {
-                @for address in route.addresses() { small { (text_with_code(address)) } }
+                @for address in &route.destinations { small { (text_with_code(address)) } }
             }
         },
         state: routes::state_cell(route),

@@ -31,7 +31,7 @@ pub(super) fn of_tenants(
     sorted_json_response(&MultiBody {
         ready: unready_reason.is_none(),
         reason: unready_reason,
-        routes: tenant_routes(tenants),
+        routes: tenants.route_readiness(),
         outboxes: OutboxCounts::summarize(&tenants.outboxes()),
         shared_problems: &tenants.shared_problems(),
         notices: Notices::of(directory),
@@ -56,18 +56,6 @@ fn service_routes(service: &ServiceHealth) -> Vec<ServiceRoute<'_>> {
     routes
 }
 
-fn tenant_routes(tenants: &PgOutboxesHealth) -> Vec<TenantRoute> {
-    tenants
-        .route_readiness()
-        .into_iter()
-        .map(|route| TenantRoute {
-            route: route.name,
-            ready: route.unready_reason.is_none(),
-            reason: route.unready_reason,
-        })
-        .collect()
-}
-
 /// The shape for several outboxes, in which a missing reason is null.
 #[derive(Debug, Serialize)]
 struct MultiBody<'a, R> {
@@ -88,14 +76,6 @@ struct ServiceRoute<'a> {
     #[serde(flatten)]
     state: RouteState,
     outbox: &'a str,
-    reason: Option<String>,
-}
-
-/// A route that all tenants share.
-#[derive(Debug, Serialize)]
-struct TenantRoute {
-    route: String,
-    ready: bool,
     reason: Option<String>,
 }
 

@@ -350,9 +350,9 @@ impl Board {
     #[cfg(feature = "admin")]
     pub(super) fn route_readiness(&self) -> Vec<RouteReadiness> {
         self.route_views()
-            .map(|route| RouteReadiness {
-                name: route.state.name().to_owned(),
-                unready_reason: route.problem().map(|problem| problem.cause),
+            .map(|route| {
+                let reason = route.problem().map(|problem| problem.cause);
+                RouteReadiness { route: route.state.name().to_owned(), ready: reason.is_none(), reason }
             })
             .collect()
     }

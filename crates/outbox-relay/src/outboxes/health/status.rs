@@ -93,12 +93,13 @@ impl OutboxState {
     }
 }
 
-/// Whether the process can deliver on one of the routes that all outboxes share.
+/// Whether the process can deliver on one of the routes that all outboxes share, as `/readyz` shows it.
 #[cfg(feature = "admin")]
+#[derive(Debug, serde::Serialize)]
 pub(crate) struct RouteReadiness {
-    pub(crate) name: String,
-    /// `None` if it can.
-    pub(crate) unready_reason: Option<String>,
+    pub(super) route: String,
+    pub(super) ready: bool,
+    pub(super) reason: Option<String>,
 }
 
 fn makes_outbox_fail(problem: &Problem) -> bool {

@@ -15,13 +15,13 @@ use outbox_pg::operator::Selector;
 use super::consumer::Consumer;
 use super::doubt::find_doubt;
 use super::filters::EventFilter;
-use super::producer::{Producer, is_broker};
+use super::producer::Producer;
 use super::report::{OverdueVerdict, Report};
 use super::tally::{Bounds, Tally, TypeNames};
 use super::{resend, resend_notes};
 use crate::admin::Filter;
 use crate::admin::failure::CommandError;
-use crate::cli::settings::Outbox;
+use crate::cli::settings::{DestinationSettings, Outbox};
 use crate::command_line::{self, Flag};
 
 const PROGRESS_INTERVAL: Duration = Duration::from_secs(2);
@@ -139,7 +139,7 @@ impl<'a> Comparison<'a> {
     /// Whether the producer's route for this type may lead to the consumer. Only a route to a broker does, unless
     /// the producer has no broker at all: its events must then arrive by webhook, so any route may.
     fn can_reach_consumer(&self, aggregate_type: &str, event_type: &str) -> bool {
-        let has_any_broker = self.producer_config.destinations().any(is_broker);
+        let has_any_broker = self.producer_config.destinations().any(DestinationSettings::is_broker);
         if !has_any_broker {
             return true;
         }
@@ -147,7 +147,7 @@ impl<'a> Comparison<'a> {
         // A type that no configured route matches cannot be ruled out.
         let route =
             self.producer_config.routes.iter().find(|route| route.config.filter.matches(aggregate_type, event_type));
-        route.is_none_or(|route| route.destinations.iter().any(is_broker))
+        route.is_none_or(|route| route.destinations.iter().any(DestinationSettings::is_broker))
     }
 
     /// Returns the types of overdue events that the consumer's subscription probably leaves out: those of which not one

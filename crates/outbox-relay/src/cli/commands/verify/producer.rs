@@ -89,7 +89,7 @@ impl<'a> Producer<'a> {
     /// own, in which events can still wait after the history shows them as published.
     pub(super) fn queues_to_brokers(&self) -> Vec<Outbox> {
         let queues = self.outbox.queues.iter().map(|queue| self.outbox.outbox_of_queue(queue));
-        queues.filter(|queue| queue.destinations().any(is_broker)).collect()
+        queues.filter(|queue| queue.destinations().any(DestinationSettings::is_broker)).collect()
     }
 }
 
@@ -104,9 +104,4 @@ impl History<'_> {
         let page = scan(self.schema, self.publications.next_page()).await?;
         Ok(if page.is_empty() { None } else { Some(page) })
     }
-}
-
-/// Whether a consumer could subscribe to this destination.
-pub(super) fn is_broker(destination: &DestinationSettings) -> bool {
-    destination.broker.name() != "webhook" && !destination.broker.discards()
 }

@@ -30,14 +30,7 @@ impl Subscriptions {
 
     /// Returns why the consumer receives nothing from one of its subscriptions.
     pub(super) fn why_not_receiving(&self) -> Option<String> {
-        if self.0.is_empty() {
-            return Some(NOT_RUNNING.to_owned());
-        }
-
-        self.0.iter().find_map(|state| match state {
-            State::Receiving { .. } => None,
-            State::NotReceiving { reason } => Some(reason.clone()),
-        })
+        self.why_behind(u64::MAX)
     }
 
     /// Returns why older events may still be at the broker: the consumer is stopped or failing, or more than
