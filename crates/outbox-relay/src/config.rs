@@ -407,8 +407,8 @@ pub trait GroupRules: Debug + Send + Sync {
     /// Whether `other` may join the group whose first event is `first`.
     fn may_share(&self, first: &Envelope, other: &Envelope) -> bool;
 
-    /// Whether the group that `first` starts is a *slice*. The consumer passes all events of a slice to one call of a
-    /// handler, instead of one call each. The route fills a slice before it starts the next one.
+    /// Whether the group that `first` starts goes to one call of a handler, as a slice, instead of one call for each
+    /// event. The route fills a slice before it starts the next one.
     fn starts_slice(&self, first: &Envelope) -> bool;
 }
 

@@ -76,7 +76,7 @@ async fn rollout_of_a_mistake_halts_and_every_event_arrives_in_order() {
                 .await;
                 until("the console warns", async || {
                     let (_, page) = old[0].http_get("/ui/", "").await;
-                    page.contains("A relay has yielded") && page.contains(name)
+                    page.contains("A relay has handed over") && page.contains(name)
                 })
                 .await;
             }

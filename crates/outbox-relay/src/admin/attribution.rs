@@ -1,4 +1,4 @@
-//! Checks what the audit log records about a change: its *reason*, and its *actor*, who has asked for it.
+//! Checks what the audit log records about a change: its reason, and who has asked for it.
 
 use outbox_pg::operator::Operator;
 

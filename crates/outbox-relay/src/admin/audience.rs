@@ -40,7 +40,7 @@ impl Audience {
             destinations.push(if routes.len() > 1 { format!("{described} on route `{route}`") } else { described });
         }
 
-        // A *bridge* is a route on which a consumer forwards events to another broker, where others get them too.
+        // If a consumer forwards events to another broker (`bridges`), others get them too.
         let consumer = local.subject.consumer.as_ref().filter(|consumer| consumer.bridges.is_empty());
         let order_warning = is_ordered.then(|| order_warning(routing, local));
         Self { destinations, consumer: consumer.map(|consumer| consumer.name.clone()), order_warning }

@@ -1,6 +1,6 @@
 //! Counts the events that wait behind blocked events, and leads a search for dead letters to blocked events.
 //!
-//! A *follower* of a blocked event is a later event of its aggregate on the same route, if that route is ordered.
+//! The events that follow a blocked event are its aggregate's later events on the same route, if that route is ordered.
 
 use std::collections::HashMap;
 

@@ -3,8 +3,8 @@
 //! An [`Action`] says what to do. A [`Change`] says to which events, with which options, and who asks for it. A `Job`
 //! then applies it in batches, in row ID order.
 //!
-//! The HTTP API applies one batch per request. The next request *continues* the job, by passing `after` and `until`
-//! from the previous response.
+//! The HTTP API applies one batch per request. The next request continues the job, by passing `after` and `until` from
+//! the previous response.
 
 use std::collections::HashSet;
 use std::sync::Arc;

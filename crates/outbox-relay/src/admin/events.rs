@@ -1,7 +1,7 @@
 //! Searches events in any state, and says for each why it has not been delivered.
 //!
 //! Each request reads one database snapshot, so that an event that moves between tables is seen exactly once. The large
-//! tables have no index for these searches. A search therefore has a time *budget*, after which it stops and returns a
+//! tables have no index for these searches. A search therefore has a time limit, after which it stops and returns a
 //! cursor from which to continue.
 
 use std::time::{Duration, Instant, SystemTime};
@@ -27,7 +27,7 @@ use super::response::{Count, EventSummary};
 /// What to do about searches that are cut short.
 pub(crate) const INDEX_ADVICE: &str = "a large history needs the indexes on event_id and aggregate_id from docs/operations/redrive.md#searching-the-history";
 
-/// The page size of the search for an event's *timeline*: all events of its aggregate, itself included.
+/// The page size of the search for all events of an event's aggregate, itself included.
 const TIMELINE_EVENTS: u32 = 50;
 
 #[derive(Debug, Clone, Serialize, ToSchema)]

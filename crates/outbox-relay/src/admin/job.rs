@@ -3,9 +3,9 @@
 //! The caller calls [`Job::step`] until the job is complete. Each step handles the next selected events in row ID
 //! order, and changes them in short, audited transactions. In a dry run, it only counts them.
 //!
-//! A job selects only the events before its *cutoff*. That is the time at which it began, or the filter's `before` if
-//! that is earlier. The operator has not seen later events. Also, an event that the job sends again could otherwise
-//! fail or be published, and then be selected a second time.
+//! A job selects only the events before the time at which it began, or before the filter's `before` if that is earlier.
+//! The operator has not seen later events. Also, an event that the job sends again could otherwise fail or be
+//! published, and then be selected a second time.
 //!
 //! `read!(database, function, arguments…)` calls `function(connection, schema, arguments…)` in a read-only transaction.
 //! The futures of the queries are large, so they are boxed to keep the callers' futures small.

@@ -1,9 +1,9 @@
 //! Replays events from the history, one batch at a time.
 //!
-//! A batch, which is one step of the job, normally takes one *insert*, which is one transaction.
+//! A batch, which is one step of the job, normally takes one `INSERT`, in one transaction.
 //!
-//! The history has no index for the filters, so a replay *scans* it once for many batches, and keeps the result. If
-//! another session moves or deletes one of those rows meanwhile, that is a *conflict*, and the replay scans again.
+//! The history has no index for the filters, so a replay scans it once for many batches, and keeps the result. If
+//! another session moves or deletes one of those rows meanwhile, the insert conflicts, and the replay scans again.
 
 use std::collections::VecDeque;
 

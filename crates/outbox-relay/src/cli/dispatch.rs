@@ -3,8 +3,8 @@
 //! [`dispatch`] loads the settings, starts logging and the Tokio runtime, and selects the outboxes on which the command
 //! acts. [`run`] then calls the command's module.
 //!
-//! Unless a single outbox is selected, the selection is *unrestricted*. Some commands then cover every outbox, while
-//! most act only on the *default* one, which is the first. `--all-outboxes` instead repeats a command on each.
+//! Unless a single outbox is selected, some commands cover every outbox, while most act only on the default one, which
+//! is the first. `--all-outboxes` instead repeats a command on each.
 
 use std::num::NonZeroUsize;
 

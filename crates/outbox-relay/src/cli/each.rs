@@ -84,7 +84,7 @@ fn discovery_problems(discovered: &Discovered) -> Vec<Problem> {
 #[derive(Debug, Serialize)]
 pub(super) struct Results<T> {
     pub(super) items: Vec<OutboxResult<T>>,
-    /// Why a source of outboxes, such as `outboxes.query`, could not be listed. Its outboxes are missing from `items`.
+    /// Why a discovery, such as `outboxes.query`, has failed. Its outboxes are missing from `items`.
     pub(super) discovery_errors: Vec<String>,
     /// The problems of discovery and, for `status`, of the outboxes that cannot be read.
     #[serde(skip_serializing_if = "Vec::is_empty")]

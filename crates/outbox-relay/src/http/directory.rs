@@ -1,8 +1,8 @@
 //! The list of outboxes that an admin router serves. The probes, the API and the console use it to find an outbox by
 //! name, and to reach its database and its relay.
 //!
-//! A router serves a single outbox, a fixed list of them (a *service*), or tenants; see [`Deployment`]. The outboxes of
-//! a service form a tree:
+//! A router serves a single outbox, a service's fixed list of them, or tenants; see [`Deployment`]. The outboxes of a
+//! service form a tree:
 //!
 //! ```text
 //! Main         top-level: the application writes to it
@@ -11,8 +11,8 @@
 //! └─ Queue
 //! ```
 //!
-//! A *configured* outbox is one that the router was given. A request can also come across queues that are not
-//! configured, because relays with another configuration have recorded them in the database.
+//! Beside the outboxes that the router was given, a request can come across other destinations' queues, because relays
+//! with another configuration have recorded them in the database.
 
 use std::collections::HashMap;
 use std::fmt;
@@ -44,7 +44,7 @@ pub(crate) struct Directory {
 
 impl Directory {
     pub(super) fn new(deployment: Deployment) -> Self {
-        // Tenants *take turns*: each has a relay only while it has work.
+        // A tenant has a relay only while it has work.
         let is_tenant = matches!(deployment, Deployment::Tenants(_));
         let shared_config = Arc::new(LocalConfig { is_tenant, ..LocalConfig::default() });
 

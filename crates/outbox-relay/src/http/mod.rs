@@ -19,16 +19,15 @@ mod auth;
 mod console;
 mod deadline;
 mod directory;
+mod outbox_reader;
 mod outboxes;
 mod probes;
 mod readiness;
 mod router;
-mod survey;
 
 pub use self::auth::{Auth, User};
 #[cfg(feature = "cli")]
 pub(crate) use self::deadline::Deadline;
-// The command line has its own types named `Outbox` and `OutboxKind`.
 #[cfg(feature = "cli")]
-pub(crate) use self::directory::{Outbox as Part, OutboxKind as PartKind};
+pub(crate) use self::directory::{Outbox, OutboxKind};
 pub use self::router::AdminRouter;

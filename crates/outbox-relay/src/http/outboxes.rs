@@ -6,7 +6,7 @@ use outbox_pg::outboxes::Backlog;
 use serde::Serialize;
 use utoipa::ToSchema;
 
-use super::survey::Snapshot;
+use super::outbox_reader::Snapshot;
 use crate::outboxes::{OutboxState, OutboxStatus};
 use crate::problems::{Problem, ProblemJson};
 

@@ -48,7 +48,7 @@ impl PgOutboxesBuilder {
         }
     }
 
-    /// Adds a source of outboxes. Sources fail independently, and each keeps its last list while it fails.
+    /// Adds a way to find outboxes. Discoveries fail independently, and each keeps its last list while it fails.
     #[must_use]
     pub fn discover(mut self, discovery: Discovery) -> Self {
         self.discoveries.push(discovery);
@@ -159,32 +159,32 @@ impl PgOutboxesBuilder {
         self.relay_factory.keeps_history = self.retention.history.is_some();
 
         let budget = Budget::new(self.max_connections)?;
-        let mut sources = Vec::new();
+        let mut listers = Vec::new();
         for discovery in &self.discoveries {
-            sources.push(discovery.to_source(&budget)?);
+            listers.push(discovery.to_lister(&budget)?);
         }
 
         // The board holds the state from which health checks and metrics are read.
         let route_names = self.relay_factory.routes().map(|(config, _)| config.name.as_str());
-        let board = Board::new(&self.relay_factory.name, route_names, &sources, self.poll_interval);
+        let board = Board::new(&self.relay_factory.name, route_names, &listers, self.poll_interval);
         for (index, (_, publisher)) in self.relay_factory.routes().enumerate() {
             board.register_destination_stats(index, publisher.as_ref());
         }
         let health = PgOutboxesHealth::new(budget, board);
 
         Ok(PgOutboxes {
-            supervisor: Supervisor::new(self.relay_factory, options, sources.len(), health.clone()),
-            sources,
+            supervisor: Supervisor::new(self.relay_factory, options, listers.len(), health.clone()),
+            listers,
             discovery_interval: self.discovery_interval,
             retention: self.retention,
             health,
         })
     }
 
-    /// Checks the sources, intervals and retention periods.
+    /// Checks the discoveries, intervals and retention periods.
     fn validate(&self) -> Result<(), ConfigError> {
         if self.discoveries.is_empty() {
-            return Err(ConfigError::new("discover", "needs at least one source of outboxes"));
+            return Err(ConfigError::new("discover", "needs at least one `Discovery`"));
         }
 
         check_interval("discovery_interval", self.discovery_interval)?;

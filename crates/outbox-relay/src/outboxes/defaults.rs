@@ -5,7 +5,7 @@ use std::time::Duration;
 /// The limit on connections to all databases together.
 pub(crate) const MAX_CONNECTIONS: u32 = 20;
 
-/// How often the sources are asked for their outboxes.
+/// How often the discoveries are asked for their outboxes.
 pub(crate) const DISCOVERY_INTERVAL: Duration = Duration::from_secs(10);
 
 /// How often an outbox is polled if no connection listens for its commits.

@@ -1,8 +1,8 @@
 //! Finds the outboxes that a process serves.
 //!
-//! A *source* lists outboxes by name: it is a set of schema patterns, a query or a callback. The user describes one
-//! with a [`Discovery`]. The relay turns that into a [`Source`], which has database connections and lists its outboxes
-//! periodically. [`merge`] then combines the lists of all sources.
+//! A [`Discovery`] lists outboxes by name, with a set of schema patterns, a query or a callback. The relay turns that
+//! into a [`Lister`], which has database connections and lists its outboxes periodically. [`merge`] then combines the
+//! lists of all discoveries.
 
 use std::collections::{BTreeMap, HashMap};
 use std::fmt;
@@ -19,10 +19,10 @@ use tokio::time::Instant;
 
 use crate::telemetry::LogLimit;
 
-/// How often the warning about a source without outboxes is repeated.
+/// How often the warning about a discovery without outboxes is repeated.
 const EMPTY_WARNING_INTERVAL: Duration = Duration::from_secs(600);
 
-/// The connection budget of [`Discovery::list`], which uses one source at a time.
+/// The connection budget of [`Discovery::list`], which uses one discovery at a time.
 const LIST_CONNECTIONS: u32 = 20;
 
 const CALLBACK_TIMEOUT: Duration = Duration::from_secs(30);
@@ -33,7 +33,7 @@ const RETRY_DELAY: Duration = Duration::from_secs(2);
 /// An outbox's settings, or the reason why it cannot be served.
 pub(super) type SettingsResult = Result<PgConfig, String>;
 
-/// The outboxes that one source has listed, or the reason why it failed.
+/// The outboxes that one discovery has listed, or the reason why it failed.
 pub(super) type ListResult = Result<Vec<ListedOutbox>, String>;
 
 /// The result of `Database::key`: the URL, the URL for `LISTEN` and the database name. It is equal for configurations
@@ -42,7 +42,7 @@ pub(super) type DatabaseKey = [Option<String>; 3];
 
 type Callback = Arc<dyn Fn() -> BoxFuture<'static, ListResult> + Send + Sync>;
 
-/// A source of named outboxes, which is asked again while the relay runs.
+/// A way to find named outboxes, which is used again while the relay runs.
 ///
 /// A name has 1 to 255 bytes and no control characters. An outbox with an invalid or ambiguous name is reported and not
 /// served. So is a second name for the same connection string and schema.
@@ -85,7 +85,7 @@ impl Discovery {
         Self(Kind::Callback(callback))
     }
 
-    /// Lists the outboxes of each source once, for example to migrate every outbox.
+    /// Lists the outboxes of each discovery once, for example to migrate every outbox.
     pub async fn list(discoveries: &[Self]) -> Listing {
         let mut listed = Vec::new();
         let mut errors = Vec::new();
@@ -105,24 +105,24 @@ impl Discovery {
 
     /// Lists the outboxes once, with a connection limit (`Budget`) of its own.
     async fn list_once(&self) -> ListResult {
-        let source = Budget::new(LIST_CONNECTIONS)
-            .and_then(|budget| self.to_source(&budget))
+        let lister = Budget::new(LIST_CONNECTIONS)
+            .and_then(|budget| self.to_lister(&budget))
             .map_err(|error| error.to_string())?;
 
         // No other database shares this budget, so a slow connection attempt delays none.
         let has_long_timeout = true;
-        source.list(has_long_timeout).await
+        lister.list(has_long_timeout).await
     }
 
-    /// Prepares the source for use. Its connections count against `budget`.
-    pub(super) fn to_source(&self, budget: &Budget) -> Result<Source, ConfigError> {
+    /// Prepares the discovery for use. Its connections count against `budget`.
+    pub(super) fn to_lister(&self, budget: &Budget) -> Result<Lister, ConfigError> {
         let kind = match &self.0 {
             Kind::Schemas(config, patterns) => Kind::Schemas(Catalog::new(config, budget)?, patterns.clone()),
             Kind::Query(config, sql) => Kind::Query(Catalog::new(config, budget)?, sql.clone()),
             Kind::Callback(callback) => Kind::Callback(Arc::clone(callback)),
         };
 
-        Ok(Source(kind))
+        Ok(Lister(kind))
     }
 }
 
@@ -132,13 +132,13 @@ impl Discovery {
 pub struct Listing {
     /// Each outbox's settings, or the reason why it cannot be served.
     pub outboxes: BTreeMap<String, Result<PgConfig, String>>,
-    /// The errors of the sources that failed. Their outboxes are missing.
+    /// The errors of the discoveries that failed. Their outboxes are missing.
     pub errors: Vec<String>,
-    /// A message for each source that found no outbox.
+    /// A message for each discovery that found no outbox.
     pub warnings: Vec<String>,
 }
 
-/// One entry in the list of a source.
+/// One entry in the list of a discovery.
 #[derive(Clone)]
 pub(super) struct ListedOutbox {
     name: String,
@@ -151,8 +151,8 @@ impl ListedOutbox {
     }
 }
 
-/// How a source lists outboxes. `D` is the database that it queries: a `PgConfig` in a [`Discovery`], and a
-/// [`Catalog`] in a [`Source`].
+/// How a discovery lists outboxes. `D` is the database that it queries: a `PgConfig` in a [`Discovery`], and a
+/// [`Catalog`] in a [`Lister`].
 #[derive(Clone)]
 enum Kind<D> {
     Schemas(D, Vec<Pattern>),
@@ -161,7 +161,7 @@ enum Kind<D> {
 }
 
 impl<D> Kind<D> {
-    /// Explains why the source may have listed no outbox.
+    /// Explains why the discovery may have listed no outbox.
     fn empty_reason(&self) -> String {
         match self {
             Self::Schemas(_, patterns) => format!("no schema matches {patterns:?}"),
@@ -181,12 +181,12 @@ impl<D> fmt::Debug for Kind<D> {
     }
 }
 
-/// A source of outboxes that is ready for use.
+/// A discovery that is ready for use.
 #[derive(Debug)]
-pub(super) struct Source(Kind<Catalog>);
+pub(super) struct Lister(Kind<Catalog>);
 
-impl Source {
-    /// Explains why the source may have listed no outbox.
+impl Lister {
+    /// Explains why the discovery may have listed no outbox.
     pub(super) fn empty_reason(&self) -> String {
         self.0.empty_reason()
     }
@@ -202,7 +202,7 @@ impl Source {
 
             let is_empty = result.as_ref().is_ok_and(Vec::is_empty);
             if is_empty && empty_log.permit(Instant::now()) {
-                tracing::warn!(reason = self.empty_reason(), "a source lists no outboxes");
+                tracing::warn!(reason = self.empty_reason(), "discovery finds no outboxes");
             }
             report(result);
 
@@ -285,7 +285,7 @@ impl Catalog {
     }
 }
 
-/// Combines the sources' lists. An outbox with an invalid or ambiguous name gets an error in place of its settings.
+/// Combines the discoveries' lists. An outbox with an invalid or ambiguous name gets an error in place of its settings.
 ///
 /// If one outbox has two names, it keeps the name under which it `is_served` already.
 pub(super) fn merge<'a>(
@@ -306,7 +306,7 @@ pub(super) fn merge<'a>(
             continue;
         };
 
-        // Two sources may list the same outbox under the same name. Only different outboxes are a conflict.
+        // Two discoveries may list the same outbox under the same name. Only different outboxes are a conflict.
         if !is_same_outbox(earlier, settings) {
             *earlier = Err("different outboxes have this name".to_owned());
         }

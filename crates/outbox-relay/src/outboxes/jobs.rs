@@ -1,7 +1,7 @@
 //! The background jobs of a process that serves many outboxes.
 //!
 //! No relay runs on a sleeping outbox. These jobs therefore do the checks and the retention that must continue without
-//! a relay. Most work in *rounds*, each of which visits the outboxes one at a time.
+//! a relay. Most visit the outboxes one at a time, and then pause.
 //!
 //! `PgOutboxesHealth` holds what the process's tasks share: the board, from which the jobs read the list of outboxes
 //! and on which they record their results, and the connection budget.
@@ -191,8 +191,8 @@ async fn check_removed(health: PgOutboxesHealth) {
         let due = health.lock_board().removed.due(started);
 
         for outbox in due {
-            // A *successor* is a served outbox that has taken this one's place. The two may be the same, as after a
-            // change of password. `Remains::read` checks that, and then counts no event as remaining.
+            // A served outbox may have taken this one's place. The two may be the same, as after a change of password.
+            // `Remains::read` checks that, and then counts no event as remaining.
             let successor = health.lock_board().config_of_successor(&outbox.name, &outbox.config);
             let remains = Box::pin(Remains::read(health.budget(), &outbox.config, successor.as_ref())).await;
             health.lock_board().removed.on_read(outbox.id, remains, Instant::now());

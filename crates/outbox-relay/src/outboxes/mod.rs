@@ -67,7 +67,7 @@ use tokio::task::JoinSet;
 pub use self::builder::PgOutboxesBuilder;
 #[cfg(feature = "cli")]
 pub(crate) use self::defaults::{DISCOVERY_INTERVAL, MAX_CONNECTIONS, POLL_INTERVAL, SLEEP_AFTER};
-use self::discovery::Source;
+use self::discovery::Lister;
 pub use self::discovery::{Discovery, Listing};
 pub use self::health::{OutboxState, OutboxStatus, PgOutboxesHealth};
 use self::retention::RetentionPolicy;
@@ -83,8 +83,8 @@ const CLOSE_TIMEOUT: Duration = Duration::from_secs(5);
 pub struct PgOutboxes {
     /// Starts and stops the relays of the outboxes.
     supervisor: Supervisor,
-    /// The sources that list the outboxes.
-    sources: Vec<Source>,
+    /// The discoveries that list the outboxes.
+    listers: Vec<Lister>,
     discovery_interval: Duration,
     retention: RetentionPolicy,
     health: PgOutboxesHealth,
@@ -115,8 +115,8 @@ impl PgOutboxes {
 
     async fn run_until<T>(self, shutdown: impl Future<Output = T>) -> T {
         let mut background = JoinSet::new();
-        for (index, source) in self.sources.into_iter().enumerate() {
-            background.spawn(source.run(self.discovery_interval, self.supervisor.discovery_callback(index)));
+        for (index, lister) in self.listers.into_iter().enumerate() {
+            background.spawn(lister.run(self.discovery_interval, self.supervisor.discovery_callback(index)));
         }
 
         let routes = self.supervisor.routes();

@@ -1,7 +1,7 @@
 //! Decides when the relay of one outbox among many stops.
 //!
-//! The [`Monitor`] first waits for the relay to get buckets. It then checks the relay once per *tick*, until the relay
-//! is idle or another process serves the outbox.
+//! The [`Monitor`] first waits for the relay to get buckets. It then checks the relay once per tick of 1 s, until the
+//! relay is idle or another process serves the outbox.
 //!
 //! Processes that serve the same outboxes even out their numbers of busy outboxes. After a claim, two relays run on one
 //! outbox, and compare those numbers when they renew their leases. The one that loses is outranked, and gives up its

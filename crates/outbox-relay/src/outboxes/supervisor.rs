@@ -2,7 +2,7 @@
 //!
 //! The [`Supervisor`] does no I/O itself. It reacts to three kinds of input:
 //!
-//! 1. A source lists outboxes. The supervisor adds the new ones and removes those that are gone.
+//! 1. A discovery lists outboxes. The supervisor adds the new ones and removes those that are gone.
 //! 2. A database's watcher reports that an outbox has work. The supervisor starts a relay on that outbox.
 //! 3. A relay stops, usually because it has been idle. The outbox's watcher then looks for work again.
 //!
@@ -55,8 +55,8 @@ pub(super) struct Supervisor {
     /// Unbounded, because its senders are paced by their own database calls.
     sender: mpsc::UnboundedSender<Message>,
     messages: mpsc::UnboundedReceiver<Message>,
-    /// The last successful result of each source, by the source's index.
-    listed_by_source: Vec<Vec<ListedOutbox>>,
+    /// The last successful result of each discovery, by the discovery's index.
+    listings: Vec<Vec<ListedOutbox>>,
     databases: HashMap<DatabaseId, WatchedDatabase>,
     outboxes: HashMap<OutboxId, ServedOutbox>,
     ids: Ids,
@@ -73,7 +73,7 @@ impl Supervisor {
     pub(super) fn new(
         relay_factory: RelayFactory,
         watcher_options: WatcherOptions,
-        sources: usize,
+        listers: usize,
         health: PgOutboxesHealth,
     ) -> Self {
         let (sender, messages) = mpsc::unbounded_channel();
@@ -86,7 +86,7 @@ impl Supervisor {
             failure_log: CauseLog::default(),
             sender,
             messages,
-            listed_by_source: vec![Vec::new(); sources],
+            listings: vec![Vec::new(); listers],
             databases: HashMap::new(),
             outboxes: HashMap::new(),
             ids: Ids::default(),
@@ -102,12 +102,12 @@ impl Supervisor {
         self.relay_factory.routes().map(|(config, publisher)| (config.clone(), Arc::clone(publisher))).collect()
     }
 
-    /// Returns the callback through which the source with this index sends its results to the supervisor.
-    pub(super) fn discovery_callback(&self, source: usize) -> impl Fn(ListResult) + use<> {
+    /// Returns the callback through which the discovery with this index sends its results to the supervisor.
+    pub(super) fn discovery_callback(&self, lister: usize) -> impl Fn(ListResult) + use<> {
         let sender = self.sender.clone();
         move |result| {
             // Sending fails only after shutdown.
-            let _ = sender.send(Message::Listed { source, result });
+            let _ = sender.send(Message::Listed { lister, result });
         }
     }
 
@@ -122,7 +122,7 @@ impl Supervisor {
                 Some(ended) = self.relay_tasks.join_next_with_id() => self.on_relay_ended(ended),
                 Some(ended) = self.watcher_tasks.join_next() => self.on_watcher_ended(ended),
                 Some(message) = self.messages.recv() => match message {
-                    Message::Listed { source, result } => self.on_discovery(source, result),
+                    Message::Listed { lister, result } => self.on_discovery(lister, result),
                     Message::Notice { database_id, schema, notice } => self.on_notice(database_id, &schema, notice),
                 },
                 () = sleep(HEARTBEAT) => {}
@@ -188,16 +188,16 @@ impl Supervisor {
         }
     }
 
-    /// Handles the result of one source. A source that fails keeps its previous outboxes.
-    fn on_discovery(&mut self, source: usize, result: ListResult) {
+    /// Handles the result of one discovery. A discovery that fails keeps its previous outboxes.
+    fn on_discovery(&mut self, lister: usize, result: ListResult) {
         match result {
             Ok(outboxes) => {
                 let count = outboxes.len();
-                self.listed_by_source[source] = outboxes;
+                self.listings[lister] = outboxes;
                 self.reconcile();
-                self.health.lock_board().record_listing(source, Ok(count));
+                self.health.lock_board().record_listing(lister, Ok(count));
             }
-            Err(error) => self.health.lock_board().record_listing(source, Err(error)),
+            Err(error) => self.health.lock_board().record_listing(lister, Err(error)),
         }
     }
 
@@ -205,7 +205,7 @@ impl Supervisor {
     fn reconcile(&mut self) {
         // If an outbox is listed under two names, `merge` keeps the one under which it is served.
         let served_names = self.served_names();
-        let listed = merge(self.listed_by_source.iter().flatten(), |name| served_names.contains(name));
+        let listed = merge(self.listings.iter().flatten(), |name| served_names.contains(name));
 
         for id in self.find_outdated(&listed) {
             self.remove(id);
@@ -451,8 +451,8 @@ impl std::fmt::Debug for Supervisor {
 
 /// What other tasks tell the supervisor.
 enum Message {
-    /// A source of outboxes has answered or failed.
-    Listed { source: usize, result: ListResult },
+    /// A discovery has answered or failed.
+    Listed { lister: usize, result: ListResult },
     /// A database's watcher has learned something about one of its outboxes.
     Notice { database_id: DatabaseId, schema: SchemaName, notice: Notice },
 }

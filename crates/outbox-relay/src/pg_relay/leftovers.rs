@@ -1,11 +1,11 @@
 //! Empties the queues that an earlier configuration has left behind, and reports them as problems meanwhile.
 //!
-//! A *leftover* is a queue that the current configuration no longer has, because its destination was switched to direct
-//! publishing, renamed or removed. Newer events must not overtake the events in it, and its [`State`] says how that is
-//! prevented.
+//! A destination's queue is left over if the current configuration no longer has it, because the destination was
+//! switched to direct publishing, renamed or removed. Newer events must not overtake the events in it, and its
+//! [`State`] says how that is prevented.
 //!
-//! If the destination is still there under the same name, this module runs a *drain*, a temporary relay that delivers
-//! the queue to it. An equal address is not enough, because that does not prove that it is the same destination.
+//! If the destination is still there under the same name, this module runs a temporary relay that drains the queue into
+//! it. An equal address is not enough, because that does not prove that it is the same destination.
 
 use std::collections::HashMap;
 use std::convert::Infallible;

@@ -1,4 +1,4 @@
-//! Collects the problems of a relay's *components*: the tasks beside its routes, such as capture from the write-ahead
+//! Collects the problems of a relay's components: the tasks beside its routes, such as capture from the write-ahead
 //! log. The relay includes them in its readiness, and stores them in the database with each lease renewal.
 
 use std::fmt::Debug;

@@ -3,7 +3,7 @@
 //! For a relay in this process, the input is its current `RouteStatus`. For any member, the input is the `Condition`
 //! and the `RouteReport` that it stores in the database at each lease renewal.
 //!
-//! A relay with a fault yields if another relay works, and its outage is then only a warning.
+//! A relay with a fault hands over its buckets if another relay works, and its outage is then only a warning.
 
 use std::time::{Duration, SystemTime};
 
@@ -95,7 +95,8 @@ fn delivery_problems(routing: &Routing, member: &Member, report: &RouteReport) -
     problems
 }
 
-/// Whether the relay has taken its share back *on trial*, while another relay works. It then still counts as yielded.
+/// Whether the relay has taken its share back to test whether it has recovered, while another relay works. It then
+/// still has the problem `RelayYielded`.
 ///
 /// Some faults, such as HTTP 401, do not show in the destination's health check (`is_refused`). Only sending events
 /// shows whether they are over. During that trial, the relay reports its earlier fault, but no current error.

@@ -1,6 +1,6 @@
 //! The inputs from which an outbox's problems are derived: what the database says, and what this process knows.
 //!
-//! A *member* is a live relay on one route, as the database records it. It is active unless it is on standby.
+//! A `Member` is a live relay on one route, as the database records it. It is active unless it is on standby.
 
 use std::sync::Arc;
 use std::time::Duration;

@@ -1,8 +1,8 @@
 //! Finds out when a running service has no work left, or cannot finish it. `Service::run_until_idle` races the three
 //! functions here.
 //!
-//! An event moves from a relay's outbox to a broker, from there through a consumer's intake into its local queue, and
-//! then to a handler. The handler may write new events to a relay's outbox.
+//! An event moves from a relay's outbox to a broker, from there into a consumer's local queue, and then to a handler.
+//! The handler may write new events to a relay's outbox.
 
 use std::sync::atomic::Ordering::Relaxed;
 use std::time::Duration;

@@ -1,8 +1,8 @@
 //! Decides which received messages are stored in the consumer's local queue, and which are skipped.
 //!
 //! An event is skipped only if the consumer was told to ignore its type. During a rolling deploy, another version may
-//! handle that type, so each replica records its types in the database. Here, the *handled* types are this replica's
-//! own, and the *recorded* types are those of all versions.
+//! handle that type, so each replica records its types in the database. Here, `handled` has this replica's types, and
+//! `recorded` those of all versions.
 
 use std::fmt::Debug;
 use std::sync::Arc;

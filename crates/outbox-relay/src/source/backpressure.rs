@@ -1,6 +1,6 @@
 //! Holds back receiving while the local queue is full.
 //!
-//! Counting the queue takes a query, so `Room` estimates its free places in between.
+//! Counting its events takes a query, so `Room` estimates its free places in between.
 //!
 //! The count reads only the newest `max_backlog` + 100,000 events, which bounds its cost. If most of those wait behind
 //! blocked events, the others can exceed the limit.
@@ -15,10 +15,10 @@ use super::endpoints::Endpoints;
 use super::error::IntakeError;
 use super::room::Room;
 
-/// How often a full queue is counted again.
+/// How often a full local queue is counted again.
 const FULL_INTERVAL: Duration = Duration::from_millis(250);
 
-/// A queue that has had no room for this long is reported as a problem. Shorter waits are ordinary backpressure.
+/// A local queue that has had no room for this long is reported as a problem. Shorter waits are ordinary backpressure.
 const FULL_TOO_LONG: Duration = Duration::from_secs(30);
 
 /// Updates `room`, which is used up. Fails if there still is none, and the wait has lasted too long.

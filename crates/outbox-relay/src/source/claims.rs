@@ -3,8 +3,8 @@
 //! A replica's claims to its consumer's schema and subscriptions expire unless they are renewed. A claim is refused
 //! while another consumer has one to the same thing. Replicas of one consumer do not conflict.
 //!
-//! A *predecessor* is a consumer that had the subscription before, with another schema. That is usually this consumer
-//! under its former name. The subscription is not claimed while a predecessor's events wait, so none is overtaken.
+//! Another consumer may have had the subscription before, with another schema. That is usually this consumer under its
+//! former name. The subscription is not claimed while that predecessor's events wait, so none is overtaken.
 //!
 //! A shared schema is detected only if both consumers ran in the last hour, and differ in name, subscription and any
 //! HTTP handler's URL. The URL's query is ignored, and `localhost:8080` on two hosts counts as the same URL.

@@ -1,7 +1,7 @@
 //! Removes the duplicates from a batch, and keeps different events that have the same ID.
 //!
-//! Such events are a *clash*. The first keeps the ID, and each later one gets its derived ID, so that a handler which
-//! deduplicates by ID takes them all. `EventIdentity` compares the events and derives the IDs.
+//! The first of such events keeps the ID, and each later one gets its derived ID, so that a handler which deduplicates
+//! by ID takes them all. `EventIdentity` compares the events and derives the IDs.
 
 use std::collections::{HashMap, HashSet};
 
@@ -19,7 +19,7 @@ use super::variants::replace_ids_of_later_variants;
 /// Leaves only new events in `batch`, each with an ID of its own, and the undecodable messages. Returns the clash that
 /// an operator should hear of, if any.
 ///
-/// `tx` must hold the queue's lock, and go on to store the batch.
+/// `tx` must hold the local queue's lock, and go on to store the batch.
 pub(super) async fn deduplicate(
     queue: &LocalQueue,
     tx: &mut PgConnection,

@@ -38,7 +38,8 @@ pub struct SourceConfig {
     pub inbox: Inbox,
     /// How long the inbox keeps event IDs.
     pub retention: Option<Duration>,
-    /// Receiving pauses while the queue holds this many events, not counting those that wait behind a blocked event.
+    /// Receiving pauses while the local queue holds this many events, not counting those that wait behind a blocked
+    /// event.
     pub max_backlog: u64,
     /// Whether startup creates and upgrades the tables.
     pub migrates: bool,

@@ -1,7 +1,7 @@
 //! The broker and the database between which a subscription's messages move, and the reaction to a database outage.
 //!
-//! A replica that cannot reach its database for some time *withdraws*: it leaves the subscription, so that the broker
-//! delivers to the other replicas. It rejoins by receiving again.
+//! A replica that cannot reach its database for some time withdraws from the subscription, so that the broker delivers
+//! to the other replicas. It rejoins by receiving again.
 //!
 //! A replica also starts withdrawn. A broker may limit how often it delivers a message, and each start of a replica
 //! that cannot store would use up one delivery.

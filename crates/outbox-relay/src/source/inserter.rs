@@ -9,7 +9,7 @@ use super::database::{Batch, Insertion};
 use super::decoder::Decoded;
 use super::misfits::MappingProblems;
 
-/// Inserts the batches of one subscription, and remembers what they have shown about the queue.
+/// Inserts the batches of one subscription, and remembers what they have shown about the local queue.
 #[derive(Debug, Default)]
 pub(super) struct Inserter {
     /// Whether the last batch that needed the lock had duplicates or shared IDs. The next one probably has too, so it

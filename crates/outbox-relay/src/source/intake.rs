@@ -1,6 +1,6 @@
 //! Moves one subscription's messages from the broker to the local queue.
 //!
-//! Each round waits for room in the queue, receives a batch, stores it and only then acknowledges it.
+//! Each round waits for room in the local queue, receives a batch, stores it and only then acknowledges it.
 //!
 //! Between rounds, a survey is checked against the stored positions. If a batch cannot be stored, the subscriber
 //! rewinds.

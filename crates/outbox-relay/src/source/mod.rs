@@ -6,7 +6,7 @@
 //! The binary's `[[consumer]]` and the crate `outbox-consumer` build on this module. It is not a stable interface, so Rust
 //! applications should use that crate.
 //!
-//! Each subscription has an intake, which receives, stores and acknowledges its messages. The *upkeep* does the
+//! Each subscription has a loop that receives, stores and acknowledges its messages. The module `upkeep` does the
 //! remaining database work: it creates the tables, purges old event IDs, and claims the schema and the subscriptions,
 //! so that no other consumer uses them.
 

@@ -1,8 +1,8 @@
 //! One connection to a consumer's local queue. It is opened on demand, and closed after any failure.
 //!
-//! A *fast insert* needs fewer round trips, but has no timeout while it waits for a locked table. A connection uses
-//! fast inserts only after an ordinary one has succeeded on it. Every retry has a new connection, and therefore the
-//! timeout, so retries cannot pile up behind a lock.
+//! A fast insert needs fewer round trips, but has no timeout while it waits for a locked table. A connection uses fast
+//! inserts only after an ordinary one has succeeded on it. Every later attempt has a new connection, and therefore the
+//! timeout, so attempts cannot pile up behind a lock.
 
 use std::sync::Arc;
 use std::time::Duration;

@@ -1,10 +1,10 @@
 //! Decodes a consumer's undecodable messages again, so that a corrected mapping or format reads them.
 //!
-//! Such a message is stored as it arrived, inside a *placeholder* event, which the `Interceptor` passes here.
+//! Such a message is stored as it arrived, inside a placeholder event, which the `Interceptor` passes here.
 //!
-//! - If its aggregate is known, the placeholder *waits* there like any failed event. It is decoded for each attempt, and
+//! - If its aggregate is known, the placeholder waits there like any failed event. It is decoded for each attempt, and
 //!   the result is published in its place.
-//! - Otherwise it becomes a dead letter. Once an operator has *redriven* that, it is replaced in the queue with the
+//! - Otherwise it becomes a dead letter. Once an operator has redriven that, it is replaced in the local queue with the
 //!   decoded event.
 
 use std::sync::Arc;

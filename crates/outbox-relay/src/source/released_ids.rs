@@ -2,8 +2,8 @@
 //!
 //! Their inbox entries have no fingerprint. If they see the ID 7 for order A and for order B, they replace it with IDs
 //! that are derived from 7 and A, and from 7 and B. They then do the same for the types. Each such decision is stored
-//! as a *marker*: a derived ID that no event has, whose presence in the inbox means "7 is shared". They
-//! always record 7 itself too, so the other IDs matter only if the entry of 7 has no fingerprint.
+//! as a marker in the inbox, under a derived ID that no event has, which means "7 is shared". They always record 7
+//! itself too, so the other IDs matter only if the entry of 7 has no fingerprint.
 //!
 //! These IDs are stored, so their algorithms must not change.
 

@@ -6,7 +6,7 @@ const MAX_BATCH: u64 = 500;
 /// The free places in the local queue, as one replica estimates them.
 #[derive(Debug)]
 pub(super) struct Room {
-    /// The number of events at which the queue is full.
+    /// The number of events at which the local queue is full.
     limit: u64,
     /// The free places at the last count, less the events stored since. Handlers only ever free more, so the queue need
     /// not be counted again until this is 0.

@@ -21,8 +21,8 @@ pub(super) async fn check_for_stall(
         let is_harmless = match stall {
             // Another replica may be receiving. If no positions are stored, only its recent events show that.
             Stall::Subscription => stalls.lacks_positions() && database.has_received(STALL_TIMEOUT).await?,
-            // While the queue is more than half full, the handlers limit receiving, and a partition may wait that long
-            // for its turn.
+            // While the local queue is more than half full, the handlers limit receiving, and a partition may wait that
+            // long for its turn.
             Stall::Partition(_) => database.count_queued(queue_limit).await? > queue_limit / 2,
         };
         if is_harmless {

@@ -1,7 +1,7 @@
 //! Checks a subscription against the positions that the database has stored for it, so that no loss goes unnoticed.
 //!
 //! A survey runs every few seconds. A checkpoint may find that the database has lost messages, and the subscriber then
-//! rewinds. It may also find that the survey is *stale*: the stream, the topic or the database server may have changed
+//! rewinds. It may also find that the survey is stale: the stream, the topic or the database server may have changed
 //! since, so nothing can be decided without a new one.
 
 use outbox_core::{Position, Progress, Span, Start};

@@ -3,8 +3,8 @@
 //! - It creates and checks the consumer's tables, and migrates the order of its CloudEvents.
 //! - It claims the consumer's schema and subscriptions, so that no other consumer uses them. Claims expire unless they
 //!   are renewed.
-//! - It *announces* the event types that this replica handles, so that other versions do not skip them.
-//! - It looks for *stranded* events, which a renamed or removed consumer has left behind.
+//! - It announces the event types that this replica handles, so that other versions do not skip them.
+//! - It looks for events that a renamed or removed consumer has left behind.
 //! - It reports a possible gap for a subscription that a deploy has left behind.
 //! - It purges old entries from the inbox.
 

@@ -5,8 +5,8 @@
 //! The message from `b` gets an ID that is derived from 7 and `b`. Otherwise it would be dropped as a duplicate,
 //! because 7 is in the inbox.
 //!
-//! Later batches and other replicas must know which variant was the first, so that is stored in two *markers*: inbox
-//! entries under derived IDs that no event has.
+//! Later batches and other replicas must know which variant was the first, so that is stored in two marker entries in
+//! the inbox, under derived IDs that no event has.
 //!
 //! Messages with the relay's own headers can also differ in just their payloads. That needs no markers, because the
 //! first one's inbox entry has a hash of its payload.

@@ -1,4 +1,4 @@
-//! Measures the time from a read until the last of its events is settled.
+//! Measures the time from a read until the last of its events is deleted.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
@@ -8,7 +8,7 @@ use tokio::time::Instant;
 
 use super::health::LiveCounters;
 
-/// Times the events of one read until each has been settled, delayed for a retry or spilled.
+/// Times the events of one read until each has been deleted, delayed for a retry or dropped from memory.
 ///
 /// The events share the timer, which records the duration when the last of them drops it.
 #[derive(Debug)]

@@ -130,7 +130,7 @@ counters! {
     lease_losses,
     /// Reads of the outbox.
     reads,
-    /// Times an event was spilled: dropped from memory to be read again.
+    /// Times an event was dropped from memory, to be read again.
     spilled,
     /// Outages of the whole destination. Each counts once, regardless of its number of errors.
     outages,

@@ -142,7 +142,7 @@ impl Reporter {
     /// another relay can deliver instead.
     pub(crate) fn set_yielded(&self, error: &str, is_replaced: bool) {
         if !self.is_one_of_many_outboxes && !self.has_yielded() {
-            tracing::warn!(route = self.route, error, "cannot deliver; yielding the buckets to other relays");
+            tracing::warn!(route = self.route, error, "cannot deliver; leaving the buckets to other relays");
         }
 
         self.update(|status| {
@@ -154,7 +154,7 @@ impl Reporter {
     /// Records that this relay does not yield, and logs if that is new.
     pub(crate) fn clear_yielded(&self) {
         if !self.is_one_of_many_outboxes && self.has_yielded() {
-            tracing::info!(route = self.route, "no longer yielding the buckets");
+            tracing::info!(route = self.route, "no longer leaving the buckets to other relays");
         }
 
         self.update(|status| {
@@ -298,7 +298,7 @@ impl Reporter {
     }
 }
 
-// An event is *locked* if it has been published, but another session's row lock keeps the relay from deleting it.
+// Published events that the relay cannot delete, because another session has locked their rows.
 impl Reporter {
     /// Records and logs the number of locked events.
     ///
@@ -382,7 +382,7 @@ pub(crate) enum StoreCall {
     Reload,
     /// Scanning the whole table for missed events.
     Sweep,
-    /// Deleting published events, which is called settling them.
+    /// Deleting published events.
     Settle,
     /// Storing a failure as a retry, a blocked event or a dead letter.
     WriteBack,

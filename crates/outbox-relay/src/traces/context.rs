@@ -26,7 +26,7 @@ impl Context {
     }
 
     /// Parses `version-trace-parent-flags`, where each field is hexadecimal. Returns `None` if the text is invalid, or
-    /// if its *sampled* flag is not set, which means that the application is not recording this trace.
+    /// if its sampled flag is not set, which means that the application is not recording this trace.
     fn parse_sampled(text: &str) -> Option<Self> {
         let mut fields = text.split('-');
         let version = hex_field(fields.next()?, 2)?;

@@ -1,7 +1,7 @@
 //! Connects OpenTelemetry's batch processor to its OTLP exporter.
 //!
 //! A full queue drops new spans, so a slow collector never blocks a publisher. Spans that the queue drops or the
-//! collector rejects are *lost*. They are counted, and the count is logged after a later export has succeeded.
+//! collector rejects are lost. They are counted, and the count is logged after a later export has succeeded.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering::Relaxed};

@@ -1,8 +1,8 @@
 //! Exports spans for traced events to an OpenTelemetry collector over OTLP/HTTP (feature `traces`).
 //!
-//! An event belongs to a trace if its `traceparent` header is a valid, *sampled* W3C trace context. Each publish of
-//! such an event produces one span with its destination, duration and outcome. Messages are unchanged. A slow or
-//! unavailable collector loses spans, never events.
+//! An event belongs to a trace if its `traceparent` header is a valid, sampled W3C trace context. Each publish of such
+//! an event produces one span with its destination, duration and outcome. Messages are unchanged. A slow or unavailable
+//! collector loses spans, never events.
 //!
 //! ```no_run
 //! # use std::sync::Arc;

@@ -1,6 +1,6 @@
 //! Parses a broker URL into options, and converts those into a broker's configuration.
 //!
-//! A builder consumes a [`BrokerOptions`] in two steps. It first *takes* the options that it handles itself, such as
+//! A builder consumes a [`BrokerOptions`] in two steps. It first takes the options that it handles itself, such as
 //! `format`. It then converts all the remaining ones into the broker's config type, which rejects unknown options.
 
 use std::collections::BTreeMap;

@@ -1,6 +1,6 @@
 //! `replay --into`: backfills a new destination, by sending it a route's past events before any new ones.
 //!
-//! The destination must have `queue = true`. *Live* events are those that relays copy into its queue.
+//! The destination must have `queue = true`. Relays copy live events into its queue.
 //!
 //! 1. Pause the queue, so that it delivers nothing.
 //! 2. Wait until the relays that have the new destination are deployed and fill the queue. From then on, every event of
@@ -8,7 +8,7 @@
 //! 3. Copy the history into the queue. The copies get row IDs below those of the live events, so they are sent first.
 //! 4. Resume the queue.
 //!
-//! A backfill is *late* if the destination has already received live events, so that past events follow newer ones.
+//! If the destination has already received live events, the backfill is late: past events then follow newer ones.
 
 use std::time::Duration;
 

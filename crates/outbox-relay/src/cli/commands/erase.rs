@@ -2,7 +2,7 @@
 //!
 //! An event can have copies in several outboxes: the service's own, each consumer's, and the queue of each destination
 //! with `queue = true`. Relays keep copying between them while the command runs, so a copy can appear in an outbox that
-//! has just been cleared. The command therefore makes several *passes* over all outboxes, until one finds nothing.
+//! has just been cleared. The command therefore makes several passes over all outboxes, until one finds nothing.
 //!
 //! An event that has not been delivered is erased only on request, because its receivers would never get it.
 //!

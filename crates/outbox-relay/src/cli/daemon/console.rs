@@ -8,7 +8,7 @@ use super::server::Server;
 use super::{outboxes, signals};
 use crate::admin::failure::{CommandError, with_causes};
 use crate::cli::settings::{InvalidInput, Outbox, OutboxKind, Settings};
-use crate::http::{AdminRouter, Auth, Part, PartKind};
+use crate::http::{self, AdminRouter, Auth};
 
 /// Runs until a signal. The database may be unavailable at startup.
 pub(crate) async fn run(settings: &Settings, selected: &[Outbox]) -> Result<(), CommandError> {
@@ -67,18 +67,18 @@ fn router_for(selected: &[Outbox], auth: Auth, settings: &Settings) -> Result<Ad
         return Err(invalid(InvalidInput::new("database.url", "is missing")));
     };
 
-    let parts = selected.iter().map(|outbox| part(outbox, login)).collect();
-    AdminRouter::without_relays(parts, auth)
+    let served = selected.iter().map(|outbox| for_router(outbox, login)).collect();
+    AdminRouter::without_relays(served, auth)
         .map_err(|error| invalid(InvalidInput::new(format!("database.{}", error.field), error.problem)))
 }
 
-fn part(outbox: &Outbox, login: &PgConfig) -> Part {
+fn for_router(outbox: &Outbox, login: &PgConfig) -> http::Outbox {
     let kind = match &outbox.kind {
-        OutboxKind::Queue(queue) => PartKind::Queue(queue.clone()),
-        OutboxKind::Consumer(_) => PartKind::Consumer,
-        _ => PartKind::Main,
+        OutboxKind::Queue(queue) => http::OutboxKind::Queue(queue.clone()),
+        OutboxKind::Consumer(_) => http::OutboxKind::Consumer,
+        _ => http::OutboxKind::Main,
     };
-    Part { name: outbox.name.clone(), kind, database: login.clone().with_schema(outbox.schema().clone()) }
+    http::Outbox { name: outbox.name.clone(), kind, database: login.clone().with_schema(outbox.schema().clone()) }
 }
 
 fn invalid(problem: InvalidInput) -> CommandError {

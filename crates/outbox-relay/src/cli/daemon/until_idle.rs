@@ -1,6 +1,6 @@
 //! `run --until-idle`: publishes what is due and exits.
 //!
-//! A relay is *idle* once it has published every event that was committed before the run, except those that wait for a
+//! A relay is idle once it has published every event that was committed before the run, except those that wait for a
 //! due time or for an operator.
 //!
 //! The command runs one relay for the main outbox, and another for each destination's queue. All run at the same time,

@@ -11,7 +11,7 @@ use super::output::{Output, print};
 use crate::admin::escape::one_line;
 use crate::admin::failure::CommandError;
 
-const GAP: &str = "  ";
+const SEPARATOR: &str = "  ";
 
 /// A longer value shifts only its own row, instead of widening every other.
 const MAX_WIDTH: usize = 60;
@@ -31,7 +31,7 @@ impl<const N: usize> Columns<N> {
     }
 
     pub(crate) fn row(&mut self, cells: [&str; N]) {
-        self.row_with_line(cells, &cells.join(GAP));
+        self.row_with_line(cells, &cells.join(SEPARATOR));
     }
 
     /// Adds a row for which a pipe gets `line`.
@@ -85,7 +85,7 @@ impl<const N: usize> Columns<N> {
 fn pad<const N: usize>(cells: &[impl AsRef<str>; N], widths: [usize; N]) -> String {
     let padded: Vec<String> =
         cells.iter().zip(widths).map(|(cell, width)| format!("{:<width$}", cell.as_ref())).collect();
-    format!("{}\n", padded.join(GAP).trim_end())
+    format!("{}\n", padded.join(SEPARATOR).trim_end())
 }
 
 #[cfg(test)]

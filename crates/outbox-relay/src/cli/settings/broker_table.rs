@@ -1,6 +1,6 @@
 //! Reads and validates the broker table of a route or destination.
 //!
-//! A *broker table*, such as `[route.kafka]`, says where events are published. A `Scope` identifies the route or
+//! A broker's table, such as `[route.kafka]`, says where events are published. A `Scope` identifies the route or
 //! destination that has it. Each function adds its errors to `problems`.
 
 use std::collections::BTreeMap;

@@ -1,4 +1,4 @@
-//! The *identity* of a destination: a text that says where its events go.
+//! Identifies a destination by a text that says where its events go.
 //!
 //! It is the broker's name and the values of some of its keys, separated by spaces. It has no credentials, so rotating
 //! them does not change it. Queues and consumers store a hash of this text, so its form must never change.

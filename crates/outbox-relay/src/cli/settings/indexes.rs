@@ -1,25 +1,25 @@
-//! Finds gaps in the indexes of consumers, sources and routes, which variables and flags can leave.
+//! Finds the indexes of consumers, sources and routes that variables and flags have skipped.
 
 use super::merged::MergedValues;
 use super::path::{KeyPath, Scope};
 use crate::admin::failure::problem::InvalidInput;
 
-/// Reports the first gap of each list.
+/// Reports the first missing index of each list.
 pub(super) fn check(merged: &mut MergedValues) {
-    let mut gaps = Vec::new();
-    gaps.extend(first_gap(merged, merged.top_level_routes().map(Scope::table), |table| table.route));
-    gaps.extend(first_gap(merged, merged.consumers().map(KeyPath::of_consumer), |table| table.consumer));
+    let mut problems = Vec::new();
+    problems.extend(first_missing(merged, merged.top_level_routes().map(Scope::table), |table| table.route));
+    problems.extend(first_missing(merged, merged.consumers().map(KeyPath::of_consumer), |table| table.consumer));
 
     for consumer in merged.consumers() {
-        gaps.extend(first_gap(merged, merged.sources_of(consumer).cloned(), |table| table.source));
-        gaps.extend(first_gap(merged, merged.routes_of(Some(consumer)).map(Scope::table), |table| table.route));
+        problems.extend(first_missing(merged, merged.sources_of(consumer).cloned(), |table| table.source));
+        problems.extend(first_missing(merged, merged.routes_of(Some(consumer)).map(Scope::table), |table| table.route));
     }
 
-    merged.problems.extend(gaps);
+    merged.problems.extend(problems);
 }
 
 /// `index_of` returns a table's index in this list.
-fn first_gap(
+fn first_missing(
     merged: &MergedValues,
     tables: impl Iterator<Item = KeyPath>,
     index_of: fn(&KeyPath) -> Option<usize>,

@@ -1,13 +1,13 @@
 //! Merges the unparsed values of the file, the environment and `--set`, in increasing precedence.
 //!
-//! A *layer* is the values that were written in one place: one table of the file, the environment or the flags.
+//! Each layer has the values that were written in one place: one table of the file, the environment or the flags.
 //! `toml_file`, `variables` and `flags` each call [`add`], in that order, so a later value replaces an earlier one at
 //! the same path. Nothing is parsed here; `resolve` does that afterwards.
 //!
 //! Variables and flags have no table headers, so a path also implies the tables that enclose it. For example,
 //! `route[1].kafka.topic` implies `route[1]` and its broker table `route[1].kafka`.
 //!
-//! A secret has two *forms*, which are one setting: `url` holds the secret itself, and `url_file` names a file with it.
+//! Two keys set the same secret: `url` holds the secret itself, and `url_file` names a file with it.
 
 use super::merged::{BrokerTable, MergedValues};
 use super::path::KeyPath;

@@ -1,8 +1,8 @@
 //! The unparsed configuration, after `layers` has merged the file, the environment and `--set`.
 //!
-//! - A *path* addresses a value, as in `route[1].kafka.topic`, or a table, as in `route[1]`. `path.key` is the path
-//!   without its indexes: `route.kafka.topic`.
-//! - A *scope* is a `[[route]]` or one of its `[[route.destination]]` tables.
+//! - A [`KeyPath`] addresses a value, as in `route[1].kafka.topic`, or a table, as in `route[1]`. `path.key` is the
+//!   path without its indexes: `route.kafka.topic`.
+//! - A [`Scope`] is a `[[route]]` or one of its `[[route.destination]]` tables.
 
 use std::collections::BTreeMap;
 

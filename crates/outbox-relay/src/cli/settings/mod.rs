@@ -6,7 +6,7 @@
 //! 2. `resolve` parses each value as its key's definition in the `registry` says.
 //! 3. `model` builds the [`Settings`] from those values, and validates across keys.
 //!
-//! One configuration can describe several outboxes: the *main* one in `database.schema`, to which the service writes,
+//! One configuration can describe several outboxes: the main one in `database.schema`, to which the service writes,
 //! consumers' local queues, destinations' queues and tenants.
 
 // The keys that exist, and the paths by which values are addressed.
@@ -168,7 +168,7 @@ impl Settings {
         matches!(self.default_outbox().kind, OutboxKind::Main)
     }
 
-    /// The default outbox, if *producers* write to it: the service's own code, as opposed to a relay.
+    /// The default outbox, if the service's own code writes to it, as opposed to a relay.
     ///
     /// That is never so for a consumer's outbox, even if `database.schema` names it and thus makes it the main one.
     pub(crate) fn producers_outbox(&self) -> Option<&Outbox> {

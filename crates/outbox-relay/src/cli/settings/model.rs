@@ -3,8 +3,8 @@
 //! Each section's reader adds its errors to `problems` and returns what it can, so that one run reports all errors. A
 //! value that cannot be parsed has already been reported by `resolve`, and reads as its default here.
 //!
-//! The *top-level* outbox is the one in `database.schema`, which the `[[route]]` tables publish. `outbox_list` reads it
-//! and adds the other outboxes.
+//! The top-level keys describe the outbox in `database.schema`, which the `[[route]]` tables publish. `outbox_list`
+//! reads it and adds the other outboxes.
 
 use std::sync::Arc;
 use std::time::Duration;

@@ -3,7 +3,7 @@
 //! It is the service's own, a consumer's local queue, a destination's queue or a tenant. In method names, "queue" alone
 //! always means a destination's.
 //!
-//! A *recorded* consumer or queue is one that the database knows of, but this configuration does not have.
+//! The database may also have recorded consumers and destinations' queues that this configuration does not have.
 
 use outbox_pg::queues::Queue;
 use outbox_pg::{PgConfig, SchemaName};

@@ -1,8 +1,8 @@
 //! Parses each raw value as its key's definition says, and reports unknown keys and invalid values.
 //!
 //! This is the second step of loading, after `layers` has merged the file, the environment and `--set`. A value is
-//! first converted to text, which checks its TOML type, and the key then parses that text. A secret can also be set in
-//! its *file form*, `<key>_file`. Its file is then read here, and the value is stored under the plain key.
+//! first converted to text, which checks its TOML type, and the key then parses that text. A secret can also be set
+//! with `<key>_file`. Its file is then read here, and the value is stored under the plain key.
 
 use std::collections::BTreeMap;
 

@@ -2,7 +2,7 @@
 //!
 //! - A [`Broker`] is the static description of one kind of broker: its keys, and the functions that validate them and
 //!   build its publisher. `cli/brokers` has one for each built-in broker, and a custom binary can register more.
-//!   Together they form the *registry*.
+//!   Together they form the registry.
 //! - A [`Table`] is one `[route.<broker>]` table of the configuration, with its parsed values.
 
 use std::collections::BTreeMap;

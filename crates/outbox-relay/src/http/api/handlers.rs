@@ -38,8 +38,8 @@ use crate::admin::response::{
 use crate::admin::routes::{RouteChanged, RouteList};
 use crate::admin::{Action, Change, Grouping};
 use crate::http::directory::RelayLocation;
+use crate::http::outbox_reader::OutboxReader;
 use crate::http::outboxes::OutboxList;
-use crate::http::survey::OutboxReader;
 
 type Reply<T> = Result<Json<T>, ApiError>;
 

@@ -1,6 +1,6 @@
 //! The console's pages for changing events, for example to redrive or discard them. A change has three stages:
 //!
-//! 1. [`confirm`] counts the matching events (the *preview*), and shows a form that asks for a reason.
+//! 1. [`confirm`] counts the matching events, and shows a form that asks for a reason.
 //! 2. Submitting the form calls [`apply`], which changes one batch. While more events remain, it returns a progress
 //!    page whose form `console.js` submits again.
 //! 3. After the last batch, `apply` redirects to [`result`], so that a reload changes nothing.

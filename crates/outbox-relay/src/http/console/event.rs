@@ -1,7 +1,7 @@
 //! The console's page for one event: why it is waiting, its content, and the timeline of its aggregate.
 //!
 //! The page belongs to one outbox. If the service has other outboxes, such as those of consumers or the queues of
-//! destinations, the page searches them too, and shows where the event stands in each of these *places*.
+//! destinations, the page searches them too, and shows where the event stands in each of them.
 //!
 //! An event's `waiting` field says why it has not been delivered, and is `None` once it is published.
 
@@ -24,7 +24,7 @@ use crate::admin::response::undecodable_text;
 use crate::admin::{AdminError, Cause, ErrorCode};
 use crate::http::api::{ApiError, OutboxCall};
 use crate::http::directory::Outbox;
-use crate::http::survey::OutboxReader;
+use crate::http::outbox_reader::OutboxReader;
 
 /// The relative path from an outbox's pages, which are in `outboxes/NAME/`, to the console's root.
 const ROOT: &str = "../../";

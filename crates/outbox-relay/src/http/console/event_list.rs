@@ -1,8 +1,8 @@
 //! A list of events with its filter form and its pager, for the console's pages that search events.
 //!
 //! `params` are the current request's parameters, and `page` is the relative URL of the page that shows the list, such
-//! as `events`. A search is *cut short* if it reaches its time limit. It can then be continued from its cursor, like a
-//! search that has filled a page.
+//! as `events`. A search that reaches its time limit can be continued from its cursor, like a search that has filled a
+//! page.
 
 use maud::{Html, html};
 
@@ -109,7 +109,8 @@ fn event_cell(event: &Event, kind: Rows) -> Html {
     html! {
         .selectable {
             @if kind == Rows::Selectable {
-                // Without `autocomplete`, a browser restores the marks by position, when the rows may have changed.
+                // Without `autocomplete`, a browser restores the checkboxes by position, when the rows may have
+                // changed.
                 input type="checkbox" form="selection" name=(SELECTED) value=(id) autocomplete="off"
                     aria-label={ "Select event " (event_cells::short_id(&id)) };
             }

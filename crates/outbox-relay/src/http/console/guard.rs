@@ -33,8 +33,8 @@ pub(super) async fn authenticated(State(api): State<Arc<Api>>, mut request: Requ
     };
 
     let selected = outbox.as_deref().and_then(|name| api.directory.find(name));
-    let part = selected.map(|selected| names::outbox(&api.directory, &selected));
-    let navigation = Navigation { user: &user, scope, part, page: page_name(page_target) };
+    let outbox_name = selected.map(|selected| names::outbox(&api.directory, &selected));
+    let navigation = Navigation { user: &user, scope, outbox_name, page: page_name(page_target) };
     if let Err(error) = admit(&api, &mut request, &user, outbox.as_deref()) {
         return Page::from(error).render_with_navigation(&navigation, started.elapsed());
     }

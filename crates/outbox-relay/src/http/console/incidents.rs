@@ -11,7 +11,7 @@ use crate::problems::{Code, Problem};
 /// The name of an outbox whose configuration gives none.
 const DEFAULT_OUTBOX: &str = "outbox";
 
-/// How many parts or relays a sentence names. It counts the rest.
+/// How many outboxes or relays a sentence names. It counts the rest.
 const MAX_NAMES: usize = 4;
 
 /// The brokers that errors name, in lower case.
@@ -57,7 +57,7 @@ impl Incident {
         }
     }
 
-    /// Gives the cause, and then the affected parts and relays, whose names may not fit on a small screen.
+    /// Gives the cause, and then the affected outboxes and relays, whose names may not fit on a small screen.
     /// `problems` are those that were passed to [`Self::all`].
     pub(super) fn sentence(&self, problems: &[Problem]) -> String {
         let parts: Vec<String> = self.groups.iter().filter_map(part).collect();
@@ -91,17 +91,17 @@ impl Incident {
     }
 }
 
-/// What several parts depend on.
+/// What several outboxes depend on.
 #[derive(PartialEq, Eq)]
 enum Origin {
     /// A server's address, or else a kind of broker.
     Server(String),
-    /// The processes that run the parts. When one stops or starts, every part has this code.
+    /// The processes that run the outboxes. When one stops or starts, every outbox has this code.
     Relays(Code),
 }
 
 impl Origin {
-    /// Returns `None` if the problem is that of one part only.
+    /// Returns `None` if the problem is that of one outbox only.
     fn of(problem: &Problem) -> Option<Self> {
         match problem.code {
             Code::BrokerUnavailable | Code::IntakeFailing => server_in(&problem.cause).map(Self::Server),

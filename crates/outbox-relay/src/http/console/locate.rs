@@ -1,7 +1,7 @@
 //! Finds out where one event is in a whole service. `places.rs` renders the result.
 //!
-//! An event starts in an *origin*: the application's outbox, or a consumer's local queue. A relay delivers it from
-//! there to each destination of its route, or first copies it into the destination's queue.
+//! An event starts in the application's outbox, or a consumer's local queue. A relay delivers it from there to each
+//! destination of its route, or first copies it into the destination's queue.
 //!
 //! Each origin and destination is a [`Place`], and a [`Standing`] is what is known about the event there. Origins and
 //! queues are searched. A destination that holds no copy of the event has nothing to find, so its standing is inferred
@@ -17,7 +17,7 @@ use super::{names, outboxes};
 use crate::admin::events::Event;
 use crate::admin::routes::{Destination, Route};
 use crate::http::directory::{Outbox, OutboxKind};
-use crate::http::survey::OutboxReader;
+use crate::http::outbox_reader::OutboxReader;
 
 /// Returns each origin, followed by its destinations. The outbox in `known` is not searched again.
 pub(super) async fn places(reader: &mut OutboxReader<'_>, id: EventId, known: Option<KnownResult<'_>>) -> Vec<Place> {

@@ -1,4 +1,4 @@
-//! The names that the user gave to the parts of a service. URLs have other names, such as `consumer_billing`.
+//! The names that the user gave to the outboxes of a service. URLs have other names, such as `consumer_billing`.
 
 use crate::http::directory::{Directory, Outbox, OutboxKind};
 use crate::problems::DEFAULT_ROUTE;

@@ -23,7 +23,7 @@ pub(super) struct Navigation<'a> {
     pub(super) user: &'a User,
     pub(super) scope: Scope,
     /// The user's name for the outbox in the page's path.
-    pub(super) part: Option<String>,
+    pub(super) outbox_name: Option<String>,
     /// The last segment of the current page's path, such as `events`, or `./` for an overview.
     pub(super) page: &'a str,
 }
@@ -46,7 +46,7 @@ impl Navigation<'_> {
     pub(super) fn toolbar(&self) -> Html {
         html! {
             header.toolbar {
-                @if let Some(name) = &self.part { strong.outbox title="Outbox" { (text(name)) } }
+                @if let Some(name) = &self.outbox_name { strong.outbox title="Outbox" { (text(name)) } }
                 (self.search_form())
                 button #live hidden title="Turn live refresh on or off" {}
                 button #theme aria-label="Switch theme" title="Switch theme" { (Icon::Moon) }

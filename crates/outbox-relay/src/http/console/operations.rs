@@ -1,8 +1,7 @@
 //! The changes that the console can make to events, and the buttons that start them. Each button leads to the
 //! confirmation page in `change.rs`.
 //!
-//! A *selection* is the parameters that say which events to change: one event's ID, a filter, or nothing for all events
-//! in a state.
+//! Query parameters select the events to change: one event's ID, a filter, or nothing for all events in a state.
 
 use maud::{Html, html};
 use outbox_pg::events::State;

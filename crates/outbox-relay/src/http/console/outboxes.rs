@@ -1,7 +1,7 @@
 //! The console's list of many outboxes, and the URL paths of each outbox's pages.
 //!
-//! With several outboxes, the pages of each are in `outboxes/NAME/` below the console's root. That is the outbox's
-//! *base path*, and also the path of its overview.
+//! With several outboxes, the pages of each are in `outboxes/NAME/` below the console's root. That is the outbox's base
+//! path, and also the path of its overview.
 
 use maud::{Html, html};
 use outbox_core::wire::{percent_decode, percent_encode};

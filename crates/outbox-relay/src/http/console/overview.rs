@@ -21,7 +21,7 @@ use crate::admin::response::{Count, Owner, Status};
 use crate::admin::routes::RouteList;
 use crate::http::api::OutboxCall;
 use crate::http::directory::Directory;
-use crate::http::survey::{OutboxReader, Snapshot, copy_queue_figures, problems_of_all};
+use crate::http::outbox_reader::{OutboxReader, Snapshot, copy_queue_figures, problems_of_all};
 use crate::problems::{Problem, rules};
 
 /// The relative path from an outbox's pages, which are in `outboxes/NAME/`, to the console's root.

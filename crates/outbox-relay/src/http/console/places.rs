@@ -12,7 +12,7 @@ use super::layout::Page;
 use super::locate::{self, KnownResult, Place, PlaceKind, Standing};
 use super::params::Params;
 use super::widgets::{Tone, badge, card, heading, indent, linked, notice, table, text, text_with_code, time};
-use crate::http::survey::OutboxReader;
+use crate::http::outbox_reader::OutboxReader;
 
 /// The result of searching a whole service for one event.
 pub(super) struct Places {

@@ -18,7 +18,7 @@ use crate::admin::events::Event;
 use crate::admin::routes::Route;
 use crate::admin::{AdminError, AdminService, ErrorCode, EventQuery, Filter};
 use crate::http::api::{ApiError, OutboxCall};
-use crate::http::survey::OutboxReader;
+use crate::http::outbox_reader::OutboxReader;
 
 const MAX_FAILURES: u32 = 10;
 

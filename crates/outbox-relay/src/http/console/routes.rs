@@ -20,7 +20,7 @@ use crate::admin::response::Count;
 use crate::admin::routes::{Destination, Route, RouteList};
 use crate::admin::{Cause, RouteChange};
 use crate::http::api::OutboxCall;
-use crate::http::survey::OutboxReader;
+use crate::http::outbox_reader::OutboxReader;
 
 pub(super) async fn page(call: OutboxCall, Extension(user): Extension<User>) -> Reply {
     let mut reader = OutboxReader::for_console(call.directory());

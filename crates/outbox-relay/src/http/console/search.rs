@@ -12,7 +12,7 @@ use crate::admin::events::{Event, EventList};
 use crate::admin::{AdminError, EventQuery};
 use crate::http::api::AllOutboxesCall;
 use crate::http::directory::Outbox;
-use crate::http::survey::OutboxReader;
+use crate::http::outbox_reader::OutboxReader;
 
 /// How many events are shown for each outbox. The outbox's own list has the rest.
 const EVENTS_PER_OUTBOX: u32 = 10;

@@ -24,10 +24,10 @@ use crate::admin::routes::{Destination, Route};
 use crate::admin::subscription::Subscription;
 use crate::http::api::AllOutboxesCall;
 use crate::http::directory::{Directory, Outbox, OutboxKind};
-use crate::http::survey::{OutboxReader, Overview, Snapshot, problems_of_all};
+use crate::http::outbox_reader::{OutboxReader, Overview, Snapshot, problems_of_all};
 use crate::problems::Severity;
 
-const COLUMNS: [&str; 6] = ["Part", "State", "Rate", "Backlog", "Oldest", "Dead letters"];
+const COLUMNS: [&str; 6] = ["Name", "State", "Rate", "Backlog", "Oldest", "Dead letters"];
 
 /// The path of an outbox's overview, relative to its other pages.
 const OVERVIEW_PAGE: &str = "";
@@ -74,23 +74,23 @@ impl Row {
 
 /// Names the outboxes that have a warning or an error.
 fn summary(directory: &Directory, snapshots: &[Snapshot]) -> String {
-    let mut parts = Vec::new();
+    let mut outboxes = Vec::new();
     for snapshot in snapshots.iter().flat_map(Snapshot::self_and_queues) {
         if snapshot.problems().iter().any(|problem| problem.code.severity() > Severity::Info) {
-            parts.push(names::outbox(directory, &snapshot.outbox));
+            outboxes.push(names::outbox(directory, &snapshot.outbox));
         }
     }
 
-    if parts.is_empty() {
-        "No part needs attention".to_owned()
+    if outboxes.is_empty() {
+        "No outbox needs attention".to_owned()
     } else {
-        format!("Needs attention: {}", parts.join(", "))
+        format!("Needs attention: {}", outboxes.join(", "))
     }
 }
 
 fn problem_list(directory: &Directory, snapshots: &[Snapshot]) -> Html {
     // The closure returns the link to a problem's details, in the pages of the outbox that has the problem.
-    problems::list(&problems_of_all(snapshots), "Healthy: every part is working", |problem| {
+    problems::list(&problems_of_all(snapshots), "Healthy: every outbox is working", |problem| {
         let outbox = directory.find(problem.scope.outbox.as_deref()?)?;
         Some(outboxes::details_url_in(&outbox.name, problem))
     })

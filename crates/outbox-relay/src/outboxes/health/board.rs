@@ -3,8 +3,8 @@
 //! The supervisor and the background jobs record what they learn on the [`Board`], which logs the changes. Health
 //! checks, problems and metrics are derived from it. The board does no I/O, and is kept behind one mutex.
 //!
-//! - An *invalid* outbox has a name or settings that are rejected, so it is never served. A *failing* one is served,
-//!   but its probe or its relay has an error.
+//! - An outbox with an invalid name or settings is never served. One whose probe or relay has an error is served, but
+//!   failing.
 //! - An outbox's relay runs only while there is work, and needs leases to deliver. The outbox is `Waiting` until it has
 //!   them, and `Elsewhere` if a probe finds that another process has them.
 //!
@@ -21,7 +21,7 @@ use outbox_pg::outboxes::{Backlog, Budget, Database, Notice};
 use outbox_pg::{PgConfig, SchemaName};
 use tokio::time::Instant;
 
-use super::checks::{DestinationCheck, RouteState, SourceState, Transition};
+use super::checks::{DestinationCheck, ListerState, RouteState, Transition};
 use super::entry::{Entry, Inspection};
 use super::removed::Removed;
 use super::route_view::RouteView;
@@ -30,7 +30,7 @@ use super::shortage::Shortage;
 use super::status::RouteReadiness;
 use super::status::{OutboxState, OutboxStatus};
 use crate::metrics::RetentionFigures;
-use crate::outboxes::discovery::Source;
+use crate::outboxes::discovery::Lister;
 use crate::outboxes::id::OutboxId;
 use crate::outboxes::relay_status::{self, has_fault, is_owner};
 use crate::problems::Component as _;
@@ -59,7 +59,7 @@ fn stale_after(poll_interval: Duration, outboxes: usize) -> Duration {
     STALE_AFTER_PROBES * interval_with_few.max(interval_with_many) + STALE_MARGIN
 }
 
-/// What the process knows about its outboxes, sources and destinations.
+/// What the process knows about its outboxes, discoveries and destinations.
 #[derive(Debug)]
 pub(in crate::outboxes) struct Board {
     /// The outboxes that are served.
@@ -69,7 +69,7 @@ pub(in crate::outboxes) struct Board {
     /// The relays that are running, by their outbox.
     running: HashMap<OutboxId, RelayHealth>,
     routes: Vec<RouteState>,
-    sources: Vec<SourceState>,
+    listers: Vec<ListerState>,
     /// The name that all relays of this process have in `outbox-relay status`.
     relay_name: String,
     poll_interval: Duration,
@@ -93,7 +93,7 @@ impl Board {
     pub(in crate::outboxes) fn new<'a>(
         relay_name: &str,
         route_names: impl Iterator<Item = &'a str>,
-        sources: &[Source],
+        listers: &[Lister],
         poll_interval: Duration,
     ) -> Self {
         Self {
@@ -101,7 +101,7 @@ impl Board {
             invalid: BTreeMap::new(),
             running: HashMap::new(),
             routes: route_names.map(RouteState::new).collect(),
-            sources: sources.iter().map(SourceState::new).collect(),
+            listers: listers.iter().map(ListerState::new).collect(),
             relay_name: relay_name.to_owned(),
             poll_interval,
             heartbeat: None,
@@ -166,9 +166,9 @@ impl Board {
         self.invalid = invalid.into_iter().collect();
     }
 
-    /// Records how many outboxes the source at `index` has listed, or why it has failed.
+    /// Records how many outboxes the discovery at `index` has listed, or why it has failed.
     pub(in crate::outboxes) fn record_listing(&mut self, index: usize, listed: Result<usize, String>) {
-        match self.sources[index].record_listing(listed) {
+        match self.listers[index].record_listing(listed) {
             Transition::Failed(error) => tracing::warn!(error, "discovery failed; keeping the previous outboxes"),
             Transition::Recovered => tracing::info!("discovery has recovered"),
             Transition::Unchanged => {}
@@ -296,12 +296,12 @@ impl Board {
     }
 
     pub(super) fn is_discovery_healthy(&self) -> bool {
-        self.sources.iter().all(|source| source.error.is_none())
+        self.listers.iter().all(|lister| lister.error.is_none())
     }
 
-    /// Returns why the process is not ready: a source or a destination fails, or every outbox does.
+    /// Returns why the process is not ready: a discovery or a destination fails, or every outbox does.
     pub(super) fn unready_reason(&self) -> Option<String> {
-        if let Some(problem) = self.source_problems().find(Problem::prevents_readiness) {
+        if let Some(problem) = self.lister_problems().find(Problem::prevents_readiness) {
             return Some(format!("discovery: {}", problem.cause));
         }
 
@@ -373,13 +373,13 @@ impl Board {
         })
     }
 
-    fn source_problems(&self) -> impl Iterator<Item = Problem> {
-        self.sources.iter().filter_map(SourceState::problem)
+    fn lister_problems(&self) -> impl Iterator<Item = Problem> {
+        self.listers.iter().filter_map(ListerState::problem)
     }
 
     /// Returns the problems that belong to no served outbox, the most urgent first.
     pub(super) fn shared_problems(&self) -> Vec<Problem> {
-        let mut problems: Vec<Problem> = self.source_problems().collect();
+        let mut problems: Vec<Problem> = self.lister_problems().collect();
         problems.extend(self.route_views().filter_map(|route| route.problem()));
         problems.extend(self.connection_shortage.problem());
         problems.extend(self.removed.problems());
@@ -404,7 +404,7 @@ impl Board {
             statuses.push(OutboxStatus::new(&entry.name, state, entry.backlog, self.failure_of(*id, entry), problems));
         }
 
-        // An invalid name or setting is the fault of the source that has listed it.
+        // An invalid name or setting is the fault of the discovery that has listed it.
         for (name, cause) in &self.invalid {
             let failure = Some(cause.clone());
             let problems = vec![Problem::new(Code::DiscoveryFailing, cause)];
@@ -433,8 +433,8 @@ impl Board {
     }
 }
 
-/// A source or destination that has yet to be checked has a placeholder problem, whose code makes the process unready.
-/// It is not known to fail, so a list of problems shows it with `Stale`, the code for "health is unknown".
+/// A discovery or destination that has yet to be checked has a placeholder problem, whose code makes the process
+/// unready. It is not known to fail, so a list of problems shows it with `Stale`, the code for "health is unknown".
 fn mark_unchecked_as_unknown(problems: &mut [Problem]) {
     for problem in problems {
         if problem.is_placeholder {

@@ -1,7 +1,7 @@
 //! Logs a failure once, however many outboxes it affects.
 //!
 //! If a server with 1,000 outboxes goes down, each of them has a problem with the code `DatabaseError`. Those problems
-//! form one group, because they have the same *cause*, and each group gets one message.
+//! form one group, because they have the same cause, and each group gets one message.
 
 use std::collections::HashMap;
 use std::time::Duration;

@@ -1,5 +1,5 @@
-//! The latest results of the periodic checks that concern all outboxes: of each source that lists outboxes, and of each
-//! route's destination.
+//! The latest results of the periodic checks that concern all outboxes: of each discovery that lists outboxes, and of
+//! each route's destination.
 //!
 //! Before its first check, each has a placeholder problem (`is_placeholder`). That keeps the process unready, but does
 //! not count as a failure.
@@ -7,15 +7,15 @@
 use outbox_core::Publisher;
 
 use crate::RouteHealth;
-use crate::outboxes::discovery::Source;
+use crate::outboxes::discovery::Lister;
 use crate::problems::{Code, Problem};
 use crate::publishers::fan_out::destination_stats;
 use crate::telemetry::Reporter;
 
-/// The state of one source of outboxes.
+/// The state of one discovery.
 #[derive(Debug)]
-pub(super) struct SourceState {
-    /// Why the source failed the last time.
+pub(super) struct ListerState {
+    /// Why the discovery failed the last time.
     pub(super) error: Option<Problem>,
     /// Its last list had no outbox.
     is_empty: bool,
@@ -23,16 +23,16 @@ pub(super) struct SourceState {
     empty_reason: String,
 }
 
-impl SourceState {
-    pub(super) fn new(source: &Source) -> Self {
+impl ListerState {
+    pub(super) fn new(lister: &Lister) -> Self {
         Self {
             error: Some(Problem::not_checked(Code::DiscoveryFailing)),
             is_empty: true,
-            empty_reason: source.empty_reason(),
+            empty_reason: lister.empty_reason(),
         }
     }
 
-    /// `listed` is the number of outboxes. A source that fails keeps its last list.
+    /// `listed` is the number of outboxes. A discovery that fails keeps its last list.
     pub(super) fn record_listing(&mut self, listed: Result<usize, String>) -> Transition {
         if let Ok(count) = listed {
             self.is_empty = count == 0;

@@ -1,7 +1,7 @@
 //! What a process that serves many outboxes knows about one of them.
 //!
-//! Two kinds of reads supply that. A *probe* counts the outbox's events, and runs regularly. An *inspection* also reads
-//! its routes and relays, and runs only while events are late, to find out why.
+//! Two kinds of reads supply that. A probe counts the outbox's events, and runs regularly. An inspection also reads its
+//! routes and relays, and runs only while events are late, to find out why.
 
 use std::sync::Arc;
 use std::time::{Duration, SystemTime};

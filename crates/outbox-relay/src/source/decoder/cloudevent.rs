@@ -29,8 +29,8 @@ type Members<'a> = BTreeMap<String, &'a RawValue>;
 
 /// A message that claims to be a CloudEvent.
 ///
-/// In *binary mode*, its attributes are headers and its data is the body. In *structured mode*, the body is a JSON
-/// object with both.
+/// In binary mode, its attributes are headers and its data is the body. In structured mode, the body is a JSON object
+/// with both.
 pub(super) struct CloudEvent<'a> {
     pub(super) message: &'a RawMessage,
     /// All attributes as text.

@@ -1,11 +1,11 @@
 //! Decodes the messages that a subscriber could not: other producers' messages, and redriven ones.
 //!
-//! - A message is the relay's *own* if it has the headers that an outbox relay publishes, and *foreign* otherwise.
-//! - To *unpack* a message is to remove its protocol's own encoding, such as an envelope.
+//! - A message with the headers that an outbox relay publishes is read by `own`, and any other by `foreign`.
+//! - `unpack` first removes the protocol's own encoding, such as an envelope.
 //!
-//! An unpacked message is read with the subscription's *settings*, which are its format and its mapping. If they do not
-//! fit, it goes to the user's *fallback* function. If that fails too, the message is stored as it arrived, in a
-//! placeholder. A `Decoded` holds either result: the event, or the message with the reason that it has none.
+//! An unpacked message is read with the subscription's format and mapping. If they do not fit, it goes to the user's
+//! fallback function. If that fails too, the message is stored as it arrived, in a placeholder. A `Decoded` holds
+//! either result: the event, or the message with the reason that it has none.
 //!
 //! Some rules for foreign messages:
 //!

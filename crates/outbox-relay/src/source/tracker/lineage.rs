@@ -7,7 +7,7 @@
 //! decides when the consumer first arrives: on the same server, it exists and has read up to the mark. The first mark
 //! under the new name records the answer. It copies the former mark's `log`, or has its own name there.
 //!
-//! A *renamed* group is a new subscription at the broker, with marks of its own. It starts at the former group's.
+//! A renamed group is a new subscription at the broker, with marks of its own. It starts at the former group's.
 
 use std::collections::{BTreeMap, BTreeSet};
 

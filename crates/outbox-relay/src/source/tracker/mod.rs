@@ -1,11 +1,11 @@
 //! Tracks how far a subscription's messages are stored, so that none is skipped unnoticed. The caller does the I/O.
 //!
-//! - A *log* is the sequence of messages that the broker holds for one partition. Recreating it changes its identity.
+//! - A `Log` is the sequence of messages that the broker holds for one partition. Recreating it changes its identity.
 //! - A *mark* is the position in a log up to which the database has stored the messages, or recorded them as lost.
-//! - A *survey* asks the broker for each log's identity and bounds, and for the subscription's place in it. It yields a
-//!   `Progress`.
-//! - A batch's *coverage* has its *spans*, the ranges that it was read from, and the ranges that the broker deleted.
-//! - A *checkpoint* is a transaction that compares the last survey or batch with the marks, and corrects them.
+//! - A *survey* asks the broker for each log's identity and bounds, and for the subscription's place in it. It returns
+//!   a `Progress`.
+//! - A batch's `Coverage` has the spans of the log that it was read from, and the ranges that the broker deleted.
+//! - A checkpoint is a transaction that compares the last survey or batch with the marks, and corrects them.
 //!
 //! Usually, a batch starts at its marks, and the statement that stores it also advances them. A checkpoint is needed
 //! only after a survey, and for a batch that starts beyond a mark or reports deleted messages. It has three steps:

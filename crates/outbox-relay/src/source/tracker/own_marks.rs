@@ -1,4 +1,4 @@
-//! Hands out *drafts*, changeable copies of one subscription's marks, and collects the changes to store. No I/O.
+//! Hands out changeable copies of one subscription's marks, and collects the changes to store. No I/O.
 //!
 //! A mark is kept under the subscription's name. A renamed subscription therefore has several marks in a partition, and
 //! the furthest one counts.

@@ -1,12 +1,12 @@
 //! Moves the stored position of one partition according to what the broker reports. No I/O.
 //!
-//! Every message before the mark was stored, or was jumped over. A *jump* moves the mark over messages that were not
+//! Every message before the mark was stored, or was jumped over. A `Jump` moves the mark over messages that were not
 //! stored. Operators see it as a gap, or as a possible gap.
 //!
 //! A database that restarts, fails over or is restored can lose commits whose messages were already acknowledged.
 //! Suppose that the mark falls back from 130 to 100 in this way, and the log ends at 150:
 //!
-//! 1. The mark names the former database server, so it is *unchecked*: any later message may have been lost.
+//! 1. The mark names the former database server, so it is unchecked: any later message may have been lost.
 //! 2. The next survey checks it. Only messages that exist by then can have been lost, so the mark gets 150 as its
 //!    `missing_until`, and names the current server.
 //! 3. The subscription would go on at 130. As long as the mark is below 150, it must rewind to the mark instead.

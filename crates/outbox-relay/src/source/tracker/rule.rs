@@ -152,7 +152,7 @@ impl<'a> Comparison<'a> {
         self.input.broker.logs.len() == 1 && has_never_stored && would_start_at_beginning && has_messages
     }
 
-    /// Whether a batch may come from another log than the partition's `mark` is for. Only a survey can settle whether
+    /// Whether a batch may come from another log than the partition's `mark` is for. Only a survey can decide whether
     /// the log was recreated.
     fn batch_needs_new_survey(&self, partition: &str, mark: &Mark) -> bool {
         let broker = self.input.broker;

@@ -1,6 +1,6 @@
 //! Decides when a subscription's next survey and checkpoint are due. No I/O.
 //!
-//! A *standby* is a subscriber that leaves all messages to another replica for now.
+//! A subscriber on standby leaves all messages to another replica for now.
 
 use std::time::Duration;
 

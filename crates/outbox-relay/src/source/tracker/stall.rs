@@ -1,8 +1,8 @@
 //! Notices when messages wait at the broker although every call to it succeeds. No I/O.
 //!
-//! A *stall* means that messages have waited for [`STALL_TIMEOUT`], with no sign that any process receives them. There
-//! are three such signs: this process stores a batch, a stored position changes, or the broker's cursor of acknowledged
-//! messages moves in a partition.
+//! Receiving has stalled if messages have waited for [`STALL_TIMEOUT`], with no sign that any process receives them.
+//! There are three such signs: this process stores a batch, a stored position changes, or the broker's cursor of
+//! acknowledged messages moves in a partition.
 //!
 //! This does not notice a stalled SQS or RabbitMQ source beside a busy one, or messages that another RabbitMQ client
 //! has prefetched.

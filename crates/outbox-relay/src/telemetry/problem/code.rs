@@ -51,7 +51,7 @@ macro_rules! codes {
 // The entries are ordered by urgency.
 codes! {
     DiscoveryFailing = "discovery_failing", Error, "Discovery is failing",
-        "Fix the source of outboxes. Those that it listed before are still served.";
+        "Fix the pattern, query or callback that lists the outboxes. Those that it listed before are still served.";
     NoRelay = "no_relay", Error, "No relay",
         "Start a relay with this route. If one is running, it takes over within one lease period.";
     BrokerUnavailable = "broker_unavailable", Error, "Destination unavailable",
@@ -98,9 +98,9 @@ codes! {
 
     Stale = "stale", Warning, "Health is unknown",
         "If this persists, run `outbox-relay check --connect`.";
-    DiscoveryEmpty = "discovery_empty", Warning, "A source lists no outboxes",
+    DiscoveryEmpty = "discovery_empty", Warning, "Discovery finds no outboxes",
         "Check the patterns, query or list in `[outboxes]`.";
-    RelayYielded = "relay_yielded", Warning, "A relay has yielded",
+    RelayYielded = "relay_yielded", Warning, "A relay has handed over",
         "It cannot deliver, so it leaves its buckets to the other relays. Fix its configuration or network, or roll \
          back. It returns automatically.";
     RelayLate = "relay_late", Warning, "A relay is late",

@@ -61,7 +61,7 @@ impl Problem {
         Self { code, scope: Scope::default(), since: None, cause: cause.into(), is_placeholder: false, subject: None }
     }
 
-    /// Creates the placeholder that a destination, or a source of outboxes, has until its first check.
+    /// Creates the placeholder that a destination, or a discovery of outboxes, has until its first check.
     pub(crate) fn not_checked(code: Code) -> Self {
         Self { is_placeholder: true, ..Self::new(code, "not checked yet") }
     }

@@ -1,5 +1,4 @@
-//! Records a span for each traced event of a publish call. An event is *traced* if it has a valid, sampled
-//! `traceparent` header.
+//! Records a span for each event of a publish call that has a valid, sampled `traceparent` header.
 //!
 //! The `Traced` wrapper around a publisher calls [`Recorder`]'s `begin` before each publish call. That prepares the
 //! spans and returns a closure. The wrapper passes the call's outcomes to the closure, one for each event, and the

@@ -1,14 +1,14 @@
 //! Wraps every publisher of the binary to pick up rotated credentials and to keep them out of errors.
 //!
-//! A *client* is a publisher that was built from one version of the credential files. An operator may write a new
-//! secret before the broker accepts it, so a new client replaces the *current* one only in steps:
+//! Each version of the credential files has its own [`Client`]. An operator may write a new secret before the broker
+//! accepts it, so a new client replaces the current one only in steps:
 //!
-//! 1. A background task notices that the files have changed, and builds a *candidate* client from them.
-//! 2. The candidate becomes *ready* when it passes a health check, and publish calls then try it first. A check cannot
-//!    verify every credential (a webhook's signature, for example), so the current client remains as a fallback.
-//! 3. Once the broker acknowledges an event from the candidate, the candidate is *promoted* to the current client.
+//! 1. A background task notices that the files have changed, and builds a candidate client from them.
+//! 2. Once the candidate passes a health check, publish calls use it first. A check cannot verify every credential (a
+//!    webhook's signature, for example), so the current client remains as a fallback.
+//! 3. Once the broker acknowledges an event from the candidate, the candidate becomes the current client.
 //!
-//! A candidate that fails is *suspended*: it gets no events until it passes another health check.
+//! A candidate that fails gets no events until it passes another health check.
 
 use std::sync::Arc;
 use std::time::Duration;

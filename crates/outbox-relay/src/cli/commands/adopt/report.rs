@@ -1,9 +1,9 @@
 //! Formats the output of `adopt`.
 //!
-//! - An *analysis* is a mapping together with what `adopt` has found out about the table. It has the evidence for each
+//! - An `Analysis` is a mapping together with what `adopt` has found out about the table. It has the evidence for each
 //!   inferred key, and a guess for each way in which the old relay may find its rows (`old_relays`), written as a
 //!   command-line option followed by the evidence.
-//! - A *shape* is a well-known table layout that `adopt` has recognized.
+//! - Its `shape` is the well-known table layout that `adopt` has recognized.
 
 use std::collections::BTreeMap;
 

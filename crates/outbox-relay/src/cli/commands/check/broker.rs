@@ -1,7 +1,7 @@
 //! What `check` finds out about each destination's broker.
 //!
-//! A broker's *objects* are the exchanges, queues, streams and topics that `provision` manages. A destination's topic
-//! can be a template such as `{aggregate_type}`. Its *sample topic* is that template rendered for a made-up event.
+//! It covers the exchanges, queues, streams and topics that `provision` manages. A destination's topic can be a
+//! template such as `{aggregate_type}`. That is checked by rendering it for a sample event.
 
 use outbox_core::{
     BrokerObject, Envelope, ErrorKind, NewEvent, ObjectState, Payload, Provision, ProvisionError, PublishError,

@@ -1,9 +1,9 @@
 //! The usual layout of `status`, which has a section for each outbox.
 //!
 //! The first is the service's own outbox, unless `--outbox` selects another or there are only consumers. The others are
-//! each consumer's outbox and each destination's queue. A *former* queue is one that the database still has although
-//! its destination no longer has `queue = true`. A *recorded* consumer is one that only the database knows: a
-//! Rust consumer, or one that has been removed.
+//! each consumer's outbox and each destination's queue. The database may also have the former queue of a destination
+//! that no longer has `queue = true`, and consumers that the configuration lacks: those written in Rust, and removed
+//! ones.
 
 use serde::Serialize;
 
@@ -187,8 +187,7 @@ fn unknown_health_of_queues(error: &str) -> Problem {
     Problem::new(Code::Stale, format!("cannot list the queues: {error}"))
 }
 
-/// Returns a problem if events are *stranded*: they wait in the schema of a consumer that is not in this configuration
-/// and does not run.
+/// Returns a problem if events wait in the schema of a consumer that is not in this configuration and does not run.
 ///
 /// Running consumers look for such events too, so the problem may be among the `known` ones already. This search is
 /// only an extra, so it returns `None` if it fails.

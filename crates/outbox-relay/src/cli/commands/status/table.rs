@@ -1,7 +1,7 @@
 //! The text of `status` for the many outboxes of `[outboxes]`: a table with a line per outbox.
 //!
 //! One fault, such as an unreachable database, often affects many outboxes. Its text is then printed once below the
-//! table, as a *common cause*, and the lines of those outboxes show only its code.
+//! table, and the lines of those outboxes show only its code.
 
 use std::cmp::Reverse;
 use std::time::Duration;

@@ -1,4 +1,4 @@
-//! Looks for a *doubt*: a reason why events that should have reached a consumer by now may still not be lost.
+//! Looks for a reason why events that should have reached a consumer by now may still not be lost.
 
 use std::time::Duration;
 

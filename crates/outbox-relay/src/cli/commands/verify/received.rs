@@ -1,8 +1,8 @@
 //! Counts the events that a consumer has received from any producer.
 //!
 //! `--since` and `--before` select events by when they were published, but the inbox records when they were received,
-//! which can be up to `--grace` later. So the count covers a shorter *receiving period*, whose events were all
-//! published within the selected one:
+//! which can be up to `--grace` later. So the count covers a shorter period, whose events were all published within the
+//! selected one:
 //!
 //! ```text
 //! start = min(--since + grace, now)

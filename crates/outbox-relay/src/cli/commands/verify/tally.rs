@@ -1,7 +1,7 @@
 //! Counts the events of a producer's history by what became of them at a consumer. Does no I/O.
 //!
-//! An event has *arrived* if the inbox has its ID, and is *absent* otherwise. [`Tally::add_absent`] decides whether an
-//! absent event is *overdue*, which means that it should have arrived by now.
+//! An event has arrived if the inbox has its ID. For any other, [`Tally::add_absent`] decides whether it should have
+//! arrived by now.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::SystemTime;
