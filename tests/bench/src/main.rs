@@ -15,6 +15,7 @@ mod consumer;
 mod debezium_kafka;
 mod defaults;
 mod delay;
+mod distance;
 mod everyday;
 mod failing_aggregates;
 mod handler_isolation;
@@ -190,6 +191,31 @@ const SCENARIOS: &[Scenario] = &[
         run: |settings, servers| Box::pin(brokers::rabbitmq::run(settings, servers)),
     },
     Scenario {
+        name: "distance-sqs",
+        about: "throughput to a mock of SQS at 1 ms and 20 ms, by aggregates and payload size",
+        run: |settings, servers| Box::pin(distance::sqs(settings, servers)),
+    },
+    Scenario {
+        name: "distance-sns",
+        about: "throughput to a mock of SNS at 1 ms and 20 ms, by aggregates and payload size",
+        run: |settings, servers| Box::pin(distance::sns(settings, servers)),
+    },
+    Scenario {
+        name: "distance-webhook",
+        about: "throughput to a webhook at 1 ms and 20 ms, by aggregates and payload size",
+        run: |settings, servers| Box::pin(distance::webhook(settings, servers)),
+    },
+    Scenario {
+        name: "distance-nats",
+        about: "throughput to NATS at 1 ms and 20 ms, by aggregates and payload size",
+        run: |settings, servers| Box::pin(distance::nats(settings, servers)),
+    },
+    Scenario {
+        name: "distance-rabbitmq",
+        about: "throughput to RabbitMQ at 1 ms and 20 ms, by aggregates and payload size",
+        run: |settings, servers| Box::pin(distance::rabbitmq(settings, servers)),
+    },
+    Scenario {
         name: "defaults-recovery",
         about: "time to resume after kill -9",
         run: |settings, servers| Box::pin(defaults::recovery::run(settings, servers)),
@@ -320,7 +346,7 @@ const SCENARIOS: &[Scenario] = &[
 fn selects(argument: &str, scenario: &str) -> bool {
     match argument {
         "published" => results::is_published(scenario),
-        "defaults" | "maintenance" => scenario.starts_with(argument),
+        "defaults" | "distance" | "maintenance" => scenario.starts_with(argument),
         _ => argument == scenario,
     }
 }

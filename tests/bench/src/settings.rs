@@ -9,6 +9,7 @@ const HELP: &str = "usage: cargo xtask bench [SCENARIO...] [options]
 Each scenario alternates between the relay and its baselines and compares medians. All scenarios run by default.
 `published` selects the scenarios that have results in docs/performance.
 `defaults` selects all `defaults-*` scenarios, which run the binary with its default settings.
+`distance` selects all `distance-*` scenarios, whose cases are 20ms-300B, 20ms-30kB, 1ms-300B and 1ms-30kB.
 `maintenance` selects all `maintenance-*` scenarios, which have one round by default.
 
 options:

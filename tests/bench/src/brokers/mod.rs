@@ -124,7 +124,7 @@ async fn compare<D: Destination>(
 ///
 /// A client may queue a message on the first poll and then wait until it is written, so the futures are polled
 /// concurrently instead of being awaited one by one.
-async fn pipeline<T, S: Future<Output = Outcome>>(
+pub(crate) async fn pipeline<T, S: Future<Output = Outcome>>(
     messages: impl IntoIterator<Item = T>,
     outstanding: usize,
     send: impl FnMut(T) -> S,

@@ -45,7 +45,11 @@ pub(crate) struct Stream {
 
 impl Stream {
     pub(crate) async fn create(server: &Nats) -> Outcome<Self> {
-        let url = server.url();
+        Self::create_at(server.url(), server).await
+    }
+
+    /// Like [`Self::create`], with another URL for the server, such as a proxy's.
+    pub(crate) async fn create_at(url: String, server: &Nats) -> Outcome<Self> {
         let client = async_nats::connect(&url).await?;
         let config = Config { storage: StorageType::File, ..stream_config(NAME) };
         async_nats::jetstream::new(client.clone()).create_stream(config).await?;

@@ -53,7 +53,12 @@ pub(crate) struct Queue {
 
 impl Queue {
     pub(crate) async fn create(broker: &RabbitMq, kind: Kind) -> Outcome<Self> {
-        let topology = Topology::connect(&broker.url(), NAME, NAME).await;
+        Self::create_at(&broker.url(), broker, kind).await
+    }
+
+    /// Like [`Self::create`], with another URL for the broker, such as a proxy's.
+    pub(crate) async fn create_at(url: &str, broker: &RabbitMq, kind: Kind) -> Outcome<Self> {
+        let topology = Topology::connect(url, NAME, NAME).await;
         topology.declare_exchange(&[]).await;
         topology.declare_durable_queue(&[kind.argument()]).await;
         topology.bind("#").await;

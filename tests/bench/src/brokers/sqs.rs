@@ -18,7 +18,7 @@ use crate::servers::Servers;
 use crate::settings::Settings;
 
 /// The maximum number of messages in a `SendMessageBatch` request.
-const BATCH: usize = 10;
+pub(crate) const BATCH: usize = 10;
 
 /// The number of concurrent requests, equal to the default of the relay's publisher.
 const REQUESTS: usize = 16;
@@ -87,7 +87,7 @@ impl Destination for Queue {
 }
 
 /// Builds the same batch entry as the relay's publisher.
-fn entry(index: usize, event: &Envelope) -> Outcome<SendMessageBatchRequestEntry> {
+pub(crate) fn entry(index: usize, event: &Envelope) -> Outcome<SendMessageBatchRequestEntry> {
     let message = Format::Plain.render(event, "");
     let mut entry = SendMessageBatchRequestEntry::builder()
         .id(index.to_string())
