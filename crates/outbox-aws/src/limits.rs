@@ -2,7 +2,9 @@
 
 use std::time::Duration;
 
-use outbox_core::{ConfigError, units};
+use outbox_core::{CallMode, ConfigError, RequestLimits, units};
+
+use crate::batch::MAX_ENTRIES;
 
 /// The range that SQS and SNS allow for `MaximumMessageSize`.
 const MIN_MESSAGE_BYTES: usize = 1024;
@@ -25,6 +27,13 @@ pub struct Limits {
 }
 
 impl Limits {
+    /// Asks the relay for one batch in each call. A response then frees its aggregates at once, and the relay makes
+    /// fewer concurrent calls while the service throttles.
+    #[must_use]
+    pub const fn call_mode(&self) -> CallMode {
+        CallMode::Requests(RequestLimits::new(self.max_in_flight).with_aggregates_per_request(MAX_ENTRIES))
+    }
+
     /// Returns an error for each field that is out of range.
     #[must_use]
     pub fn check(&self) -> Vec<ConfigError> {

@@ -3,6 +3,9 @@
 //! The SQS and SNS publishers each own a [`Sender`], and give it their service's batch request as a [`Transmit`]. A
 //! batch has up to ten messages for one target, which is a queue URL or a topic ARN. Each batch needs one of
 //! `max_in_flight` request slots. It waits up to `request_timeout` for a slot, and then as long again for the response.
+//!
+//! The relay's calls normally have one batch each, and stay within `max_in_flight`. Slots run out only if calls need
+//! several requests, as with large events, several topics or a fan-out, or if routes share the publisher.
 
 use std::collections::BTreeMap;
 use std::error::Error;

@@ -10,8 +10,8 @@ use aws_sdk_sns::config::{ProvideCredentials, SharedCredentialsProvider};
 use outbox_aws::sender::{Encoded, Sender};
 use outbox_core::unstable::broker_address;
 use outbox_core::{
-    BrokerObject, Capabilities, ConfigError, Envelope, ErrorKind, Errors, ObjectState, Provision, ProvisionError,
-    PublishError, PublishReport, Publisher,
+    BrokerObject, CallMode, Capabilities, ConfigError, Envelope, ErrorKind, Errors, ObjectState, Provision,
+    ProvisionError, PublishError, PublishReport, Publisher,
 };
 
 use crate::config::SnsConfig;
@@ -123,8 +123,12 @@ impl Publisher for SnsPublisher {
     }
 
     fn capabilities(&self) -> Capabilities {
+        // A request has one topic. If there are several, only a large call has enough events of each to fill requests.
+        let calls = if self.topics.is_static() { self.config.limits().call_mode() } else { CallMode::Batches };
+
         // A request waits for a free slot, and then for the response.
         let capabilities = Capabilities::CAUTIOUS
+            .with_calls(calls)
             .with_max_event_bytes(self.config.max_message_bytes)
             .with_publish_duration(2 * self.config.request_timeout, "request_timeout", "2 × request_timeout");
         if self.config.is_fifo() { capabilities.deduplicating() } else { capabilities }

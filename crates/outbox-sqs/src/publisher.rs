@@ -106,6 +106,7 @@ impl Publisher for SqsPublisher {
     fn capabilities(&self) -> Capabilities {
         // A request waits for a free slot, and then for the response.
         let capabilities = Capabilities::CAUTIOUS
+            .with_calls(self.config.limits().call_mode())
             .with_max_event_bytes(self.config.max_message_bytes)
             .with_publish_duration(2 * self.config.request_timeout, "request_timeout", "2 × request_timeout");
         if self.config.is_fifo() { capabilities.deduplicating() } else { capabilities }

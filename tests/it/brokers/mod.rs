@@ -13,3 +13,4 @@ mod provision_again;
 mod pubsub;
 mod rabbitmq;
 mod round_trip;
+mod sqs_throttling;

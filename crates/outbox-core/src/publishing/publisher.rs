@@ -454,19 +454,29 @@ pub struct RequestLimits {
     /// them. The publisher may [defer](PublishError::deferred) any of them, as long as each event eventually gets an
     /// outcome. Default `None`: one event.
     pub events_per_request: Option<usize>,
+    /// For a broker that takes small batches and keeps no order within them, as SQS does: a request can carry one event
+    /// from each of this many aggregates. Default 1.
+    pub aggregates_per_request: usize,
 }
 
 impl RequestLimits {
     /// Allows `total` concurrent requests of one event each.
     #[must_use]
     pub const fn new(total: usize) -> Self {
-        Self { total, per_topic: None, events_per_request: None }
+        Self { total, per_topic: None, events_per_request: None, aggregates_per_request: 1 }
     }
 
     /// Sets [`per_topic`](Self::per_topic).
     #[must_use]
     pub const fn with_per_topic(mut self, requests: usize) -> Self {
         self.per_topic = Some(requests);
+        self
+    }
+
+    /// Sets [`aggregates_per_request`](Self::aggregates_per_request).
+    #[must_use]
+    pub const fn with_aggregates_per_request(mut self, aggregates: usize) -> Self {
+        self.aggregates_per_request = aggregates;
         self
     }
 }

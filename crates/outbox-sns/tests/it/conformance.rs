@@ -5,7 +5,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use async_trait::async_trait;
-use outbox_core::{Capabilities, Envelope, Publisher};
+use outbox_core::{CallMode, Capabilities, Envelope, Publisher, RequestLimits};
 use outbox_fixtures::publishing::collect_until;
 use outbox_fixtures::sns::{KEY, Kind, RAW, SECRET};
 use outbox_sns::{SnsConfig, SnsPublisher};
@@ -82,7 +82,8 @@ fn connect(config: SnsConfig) -> Arc<dyn Publisher> {
 #[async_trait]
 impl PublisherHarness for Harness {
     fn claims(&self) -> Capabilities {
-        let claims = Capabilities::CAUTIOUS.with_max_event_bytes(MAX_MESSAGE_BYTES);
+        let calls = CallMode::Requests(RequestLimits::new(64).with_aggregates_per_request(10));
+        let claims = Capabilities::CAUTIOUS.with_calls(calls).with_max_event_bytes(MAX_MESSAGE_BYTES);
         if self.kind == Kind::Fifo { claims.deduplicating() } else { claims }
     }
 

@@ -20,9 +20,9 @@ use serde::Deserialize;
 pub const DEFAULT_REQUEST_TIMEOUT: Duration = Duration::from_secs(10);
 /// The default connect timeout, which allows for slow DNS resolution and the three round trips of TCP and TLS.
 pub const DEFAULT_CONNECT_TIMEOUT: Duration = Duration::from_secs(3);
-/// The default limit on concurrent requests, each of which uses one connection. At 10 events per request, it allows 160
-/// events in flight, or 8,000 events per second at 20 ms per request.
-pub const DEFAULT_MAX_IN_FLIGHT: usize = 16;
+/// The default limit on concurrent requests, each of which uses one connection. At 10 events per request, it allows 640
+/// events in flight.
+pub const DEFAULT_MAX_IN_FLIGHT: usize = 64;
 /// The SQS size limit for both a message and a batch:
 /// <https://docs.aws.amazon.com/AWSSimpleQueueService/latest/APIReference/API_SendMessageBatch.html>.
 pub const DEFAULT_MAX_MESSAGE_BYTES: usize = 1024 * 1024;
@@ -70,7 +70,8 @@ pub struct SqsConfig {
     #[serde(deserialize_with = "units::duration")]
     pub connect_timeout: Duration,
     /// Maximum concurrent requests across all calls, 1 to 256, each with up to 10 events. A low value limits
-    /// throughput; a high value uses more connections and risks throttling. Default [`DEFAULT_MAX_IN_FLIGHT`].
+    /// throughput; a high value uses more connections. The relay sends less while SQS throttles. Default
+    /// [`DEFAULT_MAX_IN_FLIGHT`].
     pub max_in_flight: usize,
     /// Maximum size of a message, including attributes, and of a whole batch, 1 KiB to 1 MiB. A larger event is
     /// rejected before sending. Must not exceed the queue's `MaximumMessageSize`. Default

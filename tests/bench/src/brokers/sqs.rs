@@ -21,7 +21,7 @@ use crate::settings::Settings;
 pub(crate) const BATCH: usize = 10;
 
 /// The number of concurrent requests, equal to the default of the relay's publisher.
-const REQUESTS: usize = 16;
+const REQUESTS: usize = 64;
 
 const SERVER: &str = "The queue is a FIFO queue on a local SQS emulator: the figures measure client overhead, not the performance of AWS.";
 
@@ -29,7 +29,7 @@ pub(crate) async fn run(settings: &Settings, servers: &Servers) -> Outcome<Repor
     let report = Report::new("SQS", format!("{ABOUT}\n{SERVER}"));
     let contestants = vec![
         Contestant::new("relay", "this relay").against(&["client"]),
-        Contestant::new("client", "the AWS SDK alone, 16 concurrent requests of 10 messages"),
+        Contestant::new("client", "the AWS SDK alone, 64 concurrent requests of 10 messages"),
     ];
     let destination = async |_: &str| Queue::create(servers.sqs()?).await;
     compare(settings, servers, report, 10_000, contestants, destination).await

@@ -37,7 +37,7 @@ pub(super) const fn max_in_flight(place: Place) -> Key {
         place,
         "max_in_flight",
         Kind::Number,
-        KeyDefault::Literal("16"),
-        "Maximum concurrent requests: 1 to 256. Each contains up to 10 events.",
+        KeyDefault::Literal("64"),
+        "Maximum concurrent requests: 1 to 256. Each contains up to 10 events. The relay sends less while it is throttled.",
     )
 }

@@ -104,7 +104,7 @@ impl<'a> Dispatch<'a> {
     pub(super) fn poll_health_check(&mut self, extra: ExtraChecks, now: Instant) {
         // Only a broker's calls count as hanging. Webhooks and handlers may be slow, and a check would wait behind them.
         let calls = &self.sender.calls;
-        let is_hanging = calls.is_destination_a_broker() && now - calls.busy_since >= SILENT_AFTER;
+        let is_hanging = calls.has_batches() && now - calls.busy_since >= SILENT_AFTER;
         let wants_check = if calls.in_flight == 0 { extra.while_idle } else { extra.while_call_hangs && is_hanging };
 
         let has_begun = self.sender.destination.try_begin_check(wants_check, now);

@@ -14,15 +14,18 @@ pub(super) fn capabilities(mut one: Capabilities, other: Capabilities) -> Capabi
     one
 }
 
-/// If either destination takes requests, so does the fan-out. Any other mode must be common to both.
+/// If either destination needs requests, so does the fan-out. Any other mode must be common to both.
 fn calls(one: CallMode, other: CallMode) -> CallMode {
     let limits = match (one.requests(), other.requests()) {
         (None, None) => return if one == other { one } else { CallMode::Batches },
+        // A broker with small batches can split a large one, whereas small ones would slow down the other broker.
+        (Some(limits), None) | (None, Some(limits)) if limits.aggregates_per_request > 1 => return CallMode::Batches,
         (Some(limits), None) | (None, Some(limits)) => limits,
         (Some(mut limits), Some(others)) => {
             limits.total = limits.total.min(others.total);
             limits.per_topic = lower(limits.per_topic, others.per_topic);
             limits.events_per_request = lower(limits.events_per_request, others.events_per_request);
+            limits.aggregates_per_request = limits.aggregates_per_request.min(others.aggregates_per_request);
             limits
         }
     };

@@ -25,6 +25,7 @@ struct Endpoint {
     refusals: AtomicU32,
     /// The URL has placeholders, so errors name their topic.
     is_template: bool,
+    aggregates_per_request: usize,
     retry_after: Option<Duration>,
     refused_at: Mutex<Option<Instant>>,
 }
@@ -36,6 +37,7 @@ impl Endpoint {
             handled: MemoryPublisher::new().with_latency(WORK),
             refusals: AtomicU32::new(0),
             is_template: false,
+            aggregates_per_request: 1,
             retry_after: None,
             refused_at: Mutex::default(),
         }
@@ -50,7 +52,7 @@ impl Endpoint {
 #[async_trait]
 impl Publisher for Endpoint {
     fn capabilities(&self) -> Capabilities {
-        let mut limits = RequestLimits::new(32);
+        let mut limits = RequestLimits::new(32).with_aggregates_per_request(self.aggregates_per_request);
         limits.per_topic = self.is_template.then_some(24);
         Capabilities::CAUTIOUS.with_calls(CallMode::Requests(limits))
     }
@@ -77,7 +79,7 @@ impl Publisher for Endpoint {
         if self.is_template {
             error = error.with_topic("url").ambiguous();
         }
-        PublishReport::all_failed(1, &error)
+        PublishReport::all_failed(events.len(), &error)
     }
 
     async fn check(&self) -> Result<(), PublishError> {
@@ -105,6 +107,21 @@ async fn endpoint_runs_near_its_capacity_and_nothing_pauses() {
             running.stop().await;
         }
     }
+}
+
+#[tokio::test(start_paused = true)]
+async fn broker_with_small_batches_gets_as_many_full_requests_as_it_accepts() {
+    let store = MemoryStore::new();
+    let endpoint = Arc::new(Endpoint { aggregates_per_request: 10, ..Endpoint::new(4) });
+    insert(&store, (0..2_000).map(|n| n % 500));
+    let running = run(config(), &store, &endpoint);
+
+    // The endpoint needs 10 s for 200 full requests.
+    elapse(15 * SECOND).await;
+    assert_once_in_order(&store, &endpoint.handled, 2_000);
+    let refusals = endpoint.refusals.load(Relaxed);
+    assert!((1..32 + 100).contains(&refusals), "{refusals} refusals");
+    running.stop().await;
 }
 
 #[tokio::test(start_paused = true)]

@@ -1,7 +1,7 @@
 //! How much may be in flight: counts the publish calls, and decides whether another may start.
 //!
-//! A broker takes a whole batch in each call. For a webhook or a consumer's handlers, each call is one *request*. Up to
-//! three limits apply:
+//! A broker takes a whole batch in each call. For a webhook or a consumer's handlers, each call is one *request*. So it
+//! is for SQS and SNS, whose batches are small. Up to three limits apply:
 //!
 //! - The destination's [`Capacity`], which falls when the destination refuses requests.
 //! - The publisher's limit on requests, which all outboxes of the process share.
@@ -46,8 +46,10 @@ pub(crate) struct Calls {
     pub(crate) events_in_flight: usize,
     /// When a call last started while none was in flight.
     pub(crate) busy_since: Instant,
-    /// `None` for a broker.
+    /// `None` for a broker that takes whole batches.
     max_requests: Option<usize>,
+    /// The publisher's limit on the events of a call that is not a group.
+    events_per_call: usize,
     capacity: Capacity,
     /// No request starts before this, because the destination refused the last one for coming too soon.
     pub(crate) not_before: Option<Instant>,
@@ -57,12 +59,14 @@ pub(crate) struct Calls {
 
 impl Calls {
     pub(crate) fn new(cx: &Context<'_>, capabilities: Capabilities) -> Self {
-        let max_requests = capabilities.calls.requests().map(|limits| limits.total);
+        let requests = capabilities.calls.requests();
+        let max_requests = requests.map(|limits| limits.total);
         Self {
             in_flight: 0,
             events_in_flight: 0,
             busy_since: cx.now,
             max_requests,
+            events_per_call: requests.map_or(usize::MAX, |limits| limits.aggregates_per_request.max(1)),
             capacity: Capacity::new(max_requests.unwrap_or(MAX_BROKER_CALLS)),
             not_before: None,
             slots: Slots::new(capabilities, cx.config),
@@ -85,11 +89,15 @@ impl Calls {
         self.max_requests.is_none()
     }
 
-    /// How many events the next call may have: `batch_size` for a broker and one for a request, but no more than the
-    /// route's limit on events in flight leaves room for.
+    /// Whether the calls go to a broker, in batches of any size, and not to the user's own code.
+    pub(crate) fn has_batches(&self) -> bool {
+        self.events_per_call > 1
+    }
+
+    /// How many events the next call may have: `batch_size`, but no more than the publisher takes, or than the route's
+    /// limit on events in flight leaves room for.
     pub(crate) fn max_events(&self, cx: &Context<'_>, batch_size: usize) -> usize {
-        let limit = if self.is_destination_a_broker() { batch_size } else { 1 };
-        cx.window.free_events().min(limit)
+        cx.window.free_events().min(batch_size).min(self.events_per_call)
     }
 
     /// Whether the destination can take another call now. The slots are not checked here, because the call's topic is

@@ -221,15 +221,13 @@ fn record_survival(cx: &mut Context<'_>, sender: &Sender<'_>, survived: &Event) 
 
 /// How many events like this one the publisher can have in flight at once.
 fn max_events_in_flight(cx: &Context<'_>, sender: &Sender<'_>, event: &Event) -> usize {
-    // A request has one event, unless the route sends such events in groups. A group's first event is its leader.
+    // A publisher that takes batches has no such limit, so no number of tests is enough.
+    let Some(limits) = sender.capabilities.calls.requests() else { return usize::MAX };
+
+    // The route may send such events in groups. A group's first event is its leader.
     let events_per_request = match Leader::of(event, sender.publisher, cx.config) {
         Some(leader) => leader.grouping.size,
-        None => 1,
+        None => limits.aggregates_per_request.max(1),
     };
-
-    match sender.capabilities.calls.requests() {
-        Some(limits) => limits.total.saturating_mul(events_per_request),
-        // A publisher that takes batches has no such limit, so no number of tests is enough.
-        None => usize::MAX,
-    }
+    limits.total.saturating_mul(events_per_request)
 }

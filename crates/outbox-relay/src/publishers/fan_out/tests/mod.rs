@@ -75,6 +75,18 @@ fn fan_out_is_found_behind_a_transform() {
 }
 
 #[test]
+fn small_batches_are_used_only_if_every_destination_takes_them() {
+    let single = CallMode::Requests(RequestLimits::new(4));
+    let small = CallMode::Requests(RequestLimits::new(4).with_aggregates_per_request(10));
+    let with = |calls: CallMode| MemoryPublisher::new().with_capabilities(Capabilities::CAUTIOUS.with_calls(calls));
+
+    for (other, expected) in [(small, small), (single, single), (CallMode::LongBatches, CallMode::Batches)] {
+        let (fan_out, ..) = pair(with(small), with(other));
+        assert_eq!(fan_out.capabilities().calls, expected);
+    }
+}
+
+#[test]
 fn capabilities_are_the_conservative_combination() {
     let cautious = Capabilities::CAUTIOUS;
     let old = cautious
