@@ -36,6 +36,26 @@ use crate::command_line::quoted;
 const SUPPORTED: &str = "--all-outboxes applies to the lists and changes of events, dead-letters, blocked, retries and \
     scheduled, and with `[outboxes]` to `routes pause`, `routes resume` and `migrate roles`";
 
+/// The commands that [`run`] accepts. Only their help lists the option.
+pub(super) const COMMANDS: &[&str] = &[
+    "blocked list",
+    "blocked retry",
+    "blocked skip",
+    "dead-letters discard",
+    "dead-letters list",
+    "dead-letters redrive",
+    "events discard",
+    "events erase",
+    "events list",
+    "migrate roles",
+    "retries list",
+    "retries now",
+    "routes pause",
+    "routes resume",
+    "scheduled cancel",
+    "scheduled list",
+];
+
 pub(super) async fn run(selection: &Selection<'_>, command: Command, output: Output) -> Result<(), CommandError> {
     match command {
         Command::Routes(RoutesCommand::Pause { name, reason }) if selection.is_all_tenants() => {

@@ -48,29 +48,31 @@ Examples:
   outbox-relay run --config /etc/outbox.toml --set log.format=json
   outbox-relay run --until-idle --timeout 50s";
 
+/// The heading of the global options in a command's help. It follows the command's own options.
+const GLOBAL: &str = "Global options";
+
 /// Publish events from a PostgreSQL transactional outbox to a broker, at least once and in per-aggregate order
 #[derive(Debug, Parser)]
 #[command(name = "outbox-relay", version, long_version = version(), after_help = EXAMPLES, max_term_width = 120)]
 pub(crate) struct Args {
     /// Configuration file [default: outbox.toml, if present]
-    #[arg(long, global = true, value_name = "FILE")]
+    #[arg(long, global = true, help_heading = GLOBAL, value_name = "FILE")]
     pub(crate) config: Option<PathBuf>,
 
     /// Override a configuration key, such as relay.window=500 (repeatable)
-    #[arg(long = "set", global = true, value_name = "KEY=VALUE")]
+    #[arg(long = "set", global = true, help_heading = GLOBAL, value_name = "KEY=VALUE")]
     pub(crate) set: Vec<String>,
 
     /// Act on one consumer, one queue of a destination, or one outbox of the `[outboxes]` section
-    #[arg(long, global = true, value_name = "NAME")]
+    #[arg(long, global = true, help_heading = GLOBAL, value_name = "NAME")]
     pub(crate) outbox: Option<String>,
 
-    /// Act on every outbox, queue and consumer: for the lists and changes of events, dead-letters, blocked, retries and
-    /// scheduled, and with `[outboxes]` also routes pause and resume and migrate roles
-    #[arg(long, global = true, conflicts_with = "outbox")]
+    /// Act on every outbox, queue and consumer; routes and migrate accept it only with `[outboxes]`
+    #[arg(long, global = true, help_heading = GLOBAL, conflicts_with = "outbox")]
     pub(crate) all_outboxes: bool,
 
     /// Output format for results and errors
-    #[arg(long, global = true, value_enum, default_value_t = Output::Text)]
+    #[arg(long, global = true, help_heading = GLOBAL, value_enum, default_value_t = Output::Text)]
     pub(crate) output: Output,
 
     #[command(subcommand)]

@@ -188,7 +188,7 @@ impl Cli {
 
     /// Returns the definition of the command line, with this binary's name and version.
     fn command(&self, name: &'static str) -> clap::Command {
-        let command = super::bulk::filter::describe_times(Args::command());
+        let command = super::bulk::filter::describe_times(help::hide_unused_globals(Args::command()));
         let command = help::group_commands(program::with_program_name_in_help(command)).name(name);
         let Some(version) = self.version else { return command };
 

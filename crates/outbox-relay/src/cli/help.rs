@@ -1,4 +1,6 @@
-//! Groups the commands of `--help` by task. clap itself lists all subcommands under one heading.
+//! The layout of `--help`. clap itself lists all subcommands under one heading, and every global option for each.
+
+use super::all_outboxes;
 
 const GROUPS: [(&str, &[&str]); 6] = [
     ("Set up", &["init", "migrate", "provision", "check", "completions"]),
@@ -28,6 +30,36 @@ pub(super) fn group_commands(command: clap::Command) -> clap::Command {
     template += &format!("\n{header}Options:{header:#}\n{{options}}{{after-help}}");
 
     command.help_template(template)
+}
+
+/// Hides each global option from the commands that have no use for it.
+///
+/// clap does not pass a global option on to a command that already has it, so those commands get a hidden copy. They
+/// still parse the option, and can say why they refuse it.
+pub(super) fn hide_unused_globals(program: clap::Command) -> clap::Command {
+    let globals: Vec<clap::Arg> = program.get_arguments().filter(|option| option.is_global_set()).cloned().collect();
+    let hide_unused = |command: clap::Command, path: &str| {
+        let unused = globals.iter().filter(|option| !accepts(path, option.get_id().as_str()));
+        command.args(unused.map(|option| option.clone().hide(true)))
+    };
+
+    program.mut_subcommands(|group| {
+        let name = group.get_name().to_owned();
+        hide_unused(group, &name).mut_subcommands(|command| {
+            let path = format!("{name} {}", command.get_name());
+            hide_unused(command, &path)
+        })
+    })
+}
+
+/// Whether the command at `path`, such as `blocked list`, accepts a global option. A group, such as `blocked`, does if
+/// any of its commands does.
+fn accepts(path: &str, option: &str) -> bool {
+    match (path, option) {
+        ("completions" | "man-pages", _) | ("init", "set" | "outbox") | ("run", "outbox") => false,
+        (_, "all_outboxes") => all_outboxes::COMMANDS.iter().any(|command| command.starts_with(path)),
+        _ => true,
+    }
 }
 
 #[cfg(test)]

@@ -59,6 +59,30 @@ fn help_lists_options_and_examples_for_every_command() {
 }
 
 #[test]
+fn help_ends_its_options_with_the_global_ones_that_the_command_accepts() {
+    let directory = tempfile::tempdir().unwrap();
+    for (command, expected) in [
+        ("blocked", "--config --set --outbox --all-outboxes --output"),
+        ("blocked list", "--config --set --outbox --all-outboxes --output"),
+        ("migrate roles", "--config --set --outbox --all-outboxes --output"),
+        ("migrate up", "--config --set --outbox --output"),
+        ("status", "--config --set --outbox --output"),
+        ("run", "--config --set --output"),
+        ("init", "--config --output"),
+        ("completions", ""),
+    ] {
+        let args: Vec<&str> = command.split(' ').chain(["-h"]).collect();
+        let help = relay(directory.path(), &args, &[], "").stdout;
+        let (own, global) = help.split_once("\nGlobal options:\n").unwrap_or((help.as_str(), ""));
+        assert!(own.contains("\nOptions:\n"), "{help}");
+
+        let first_words = global.lines().filter_map(|line| line.split_whitespace().next());
+        let listed: Vec<&str> = first_words.filter(|word| word.starts_with("--")).collect();
+        assert_eq!(listed.join(" "), expected, "{help}");
+    }
+}
+
+#[test]
 fn completions_and_man_pages_list_commands_without_a_configuration() {
     let directory = tempfile::tempdir().unwrap();
     std::fs::write(directory.path().join("outbox.toml"), "not = 'a configuration'").unwrap();
