@@ -146,7 +146,7 @@ families! {
 
     // Change data capture from the write-ahead log (WAL).
     CAPTURED = "outbox_capture_events_total", Counter, ["route"],
-        "Events that this relay copied from the WAL, including defects.";
+        "Events that this relay copied from the WAL, including malformed ones.";
     CAPTURE_DEFECTS = "outbox_capture_defects_total", Counter, ["route"],
         "Malformed rows and messages that this relay captured as unpublishable events.";
     CAPTURE_HALTED = "outbox_capture_halted", Gauge, ["route"],
