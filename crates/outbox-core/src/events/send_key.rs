@@ -1,6 +1,8 @@
 //! The key by which a broker recognizes a repeat of the same send.
 //!
 //! Relays of different versions run side by side, so a change to the derivation causes duplicates at each takeover.
+//!
+//! The store, a tenant's executor and a fan-out each add their name to the key.
 
 use std::fmt;
 use std::hash::Hasher as _;

@@ -1,6 +1,9 @@
 //! The JSON that a relay stores with its lease, for operators and for the other relays.
 //!
 //! A relay rewrites this JSON each time that it renews the lease.
+//!
+//! It includes the relay's fault, if it cannot deliver. From the other relays' states, the store decides whether one
+//! of them could deliver instead.
 
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};

@@ -2,6 +2,9 @@
 //!
 //! A [`Selection`] is either all outboxes, or a single one that the user has named. The main outbox and the consumers
 //! are known from the configuration, tenants from the database, and queues from either.
+//!
+//! Commands that read also cover the database's Rust consumers. A change reaches one only by name, because it may be
+//! another service's.
 
 use super::discover::{self, Discovered};
 use crate::admin::AdminService;

@@ -1,4 +1,6 @@
 //! Builds the publisher that a URL describes.
+//!
+//! The binary's broker tables go through this module too, so the binary and the library build publishers alike.
 
 use std::sync::Arc;
 

@@ -2,6 +2,9 @@
 //!
 //! A route applies its [`MessageTemplate`] to each event just before publishing it. The free functions at the end are
 //! for other crates of this project: the relay's configuration warnings, and publishers with a limit on headers.
+//!
+//! The relay renders the template into a copy, in a transform around the publisher, so the stored event never changes.
+//! It marks the route's headers in that copy, for brokers that have room for only some.
 
 mod body;
 #[cfg(test)]

@@ -1,6 +1,9 @@
 //! Tracks the failover check, which shows whether the queued events come from a server that has been replaced.
 //!
 //! Any read fails if the database has been restarted or replaced, so the check only has to succeed.
+//!
+//! A webhook's transaction cannot be tied to one database server, as that of a Rust handler is. After a failure, a
+//! consumer's route therefore makes this check before it publishes again.
 
 /// The progress of the check.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]

@@ -14,6 +14,9 @@
 //! until it has read the whole range, so that events that keep being spilled cannot starve the later ones.
 //!
 //! Reads of new events skip an aggregate with many spilled events, as those would only be spilled too.
+//!
+//! A reload ends at an event that a read has already seen. An event is never visible before its predecessor, so a late
+//! commit cannot reorder the reloaded events.
 
 mod plan;
 mod range;
