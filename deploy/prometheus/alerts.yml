@@ -61,7 +61,8 @@ groups:
           )
 
       - alert: OutboxNoRelay
-        # The first part covers a job whose relays have all disappeared within the last day.
+        # The first part covers a job whose relays have all disappeared within the last day. To cover a longer
+        # outage, or a job that was never scraped, add `absent(outbox_events_published_total{job="outbox"})`.
         expr: |
           (count by (job) (last_over_time(outbox_events_published_total[1d])) unless count by (job) (outbox_events_published_total))
           or (max by (job, outbox) (job_outbox_code:outbox_affected_outboxes:max{code="no_relay"}) unless on (job, outbox) job:outbox_named_failing:count == 1)

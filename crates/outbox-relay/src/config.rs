@@ -59,6 +59,8 @@ pub struct RouteConfig {
     // if the destination accepts other events meanwhile.
     /// How long an event may fail [ambiguously](outbox_core::Publisher#blame) before its failures use attempts even
     /// though no other event is accepted. Default 24 hours.
+    ///
+    /// A restart or a resumed route resets this time.
     pub blame_after: Duration,
     /// How long one publish call may take before its events count as unconfirmed. It must exceed the publisher's
     /// [`PublishDuration`](outbox_core::PublishDuration). Default 30 s.

@@ -6,6 +6,8 @@
 //!
 //! [`Format::read`] decodes a message again, in every format but Debezium's.
 //!
+//! The format is not detected, because custom headers can resemble another format's.
+//!
 //! | Configuration value | Format |
 //! |---|---|
 //! | `plain` | [`Format::Plain`] |

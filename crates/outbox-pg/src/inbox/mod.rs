@@ -21,6 +21,8 @@
 //!
 //! [`Inbox`] is all that such a consumer needs. [`Gap`] and [`HandledTypes`] belong to the consumers of the
 //! `outbox-consumer` crate.
+//!
+//! If you later move to that crate under the same consumer name, it uses the IDs that you have recorded.
 
 mod access;
 pub(crate) mod advance;

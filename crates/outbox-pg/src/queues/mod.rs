@@ -16,6 +16,9 @@
 //!   first queue and not by a migration, so that other installations and their logical subscribers do not change.
 //! - Live copies start at row ID 10^15. A backfill keeps the history's row IDs, so it sorts before them. The history up
 //!   to one lease after the queue became active, and the copies since, together hold every event.
+//!
+//! A redrive or replay from the outbox goes to every destination. Retention does not apply to the queue of a
+//! destination that has been removed.
 
 mod closer;
 mod copier;

@@ -9,6 +9,8 @@
 //! A new relay counts from its first renewal after a third of a lease, and until half a lease has passed without one.
 //! Before that, it takes buckets only if no relay counts, so a crash-looping relay cannot starve healthy ones. Brief
 //! disagreement is harmless, because only free buckets are taken.
+//!
+//! A route has 64 buckets, so relays beyond the 64th remain ready as spares.
 
 use std::collections::HashMap;
 

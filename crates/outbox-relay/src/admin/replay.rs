@@ -4,6 +4,9 @@
 //!
 //! The history has no index for the filters, so a replay scans it once for many batches, and keeps the result. If
 //! another session moves or deletes one of those rows meanwhile, the insert conflicts, and the replay scans again.
+//!
+//! Replayed events leave the history until they are published again. An event that a constraint on `events` refuses
+//! stays there, and is reported.
 
 use std::collections::VecDeque;
 

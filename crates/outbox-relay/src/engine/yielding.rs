@@ -17,6 +17,10 @@
 //! back and forth for ever, because whichever relay sends nothing seems to be healthy.
 //!
 //! The order of events does not depend on these decisions, because yielding ends the pipeline as an expired lease does.
+//!
+//! A webhook can pass the health check and still refuse events, so each return delays some events by a few seconds. One
+//! that hangs is noticed only after `request_timeout`. An idle relay cannot know that its webhook would refuse events,
+//! so a quiet route's buckets can move once although every relay is affected.
 
 use std::time::Duration;
 

@@ -42,6 +42,9 @@
 //! # Shared limits
 //! Whatever its share of a route's limits, each outbox may have one request in flight, and 16 events or 64 KiB of each
 //! limit. An outbox that moves to another process pauses for about a second, without duplicates.
+//!
+//! One tenant can delay others in two ways. Hanging webhook URLs do so once they number half of `max_in_flight`. Each
+//! newly unresponsive database can delay polled databases by up to 2 s.
 
 mod awake;
 mod builder;

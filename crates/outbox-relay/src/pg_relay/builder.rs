@@ -83,6 +83,8 @@ impl PgRelayBuilder {
     ///
     /// To turn a queue off, replace [`Destination::queued`] with [`Destination::new`] and keep the name. The relay goes
     /// on using the queue until it is empty, and publishes directly from then on.
+    ///
+    /// Keep this method until then, because a plain `FanOut` does not deliver a former queue.
     #[must_use]
     pub fn fan_out(self, route: impl Into<RouteConfig>, to: impl IntoIterator<Item = Destination>) -> Self {
         self.route_to(route.into(), Target::FanOut(to.into_iter().collect()))

@@ -2,6 +2,10 @@
 //!
 //! The first of such events keeps the ID, and each later one gets its derived ID, so that a handler which deduplicates
 //! by ID takes them all. `EventIdentity` compares the events and derives the IDs.
+//!
+//! A stream processor can copy an event's headers to every message that it derives. Even without `always`, a mapping
+//! keeps those apart: by the ID that its `event_id` finds, or else by their payloads. Without such an ID, an event that
+//! is replayed through a changed message template counts as a new one.
 
 use std::collections::{HashMap, HashSet};
 

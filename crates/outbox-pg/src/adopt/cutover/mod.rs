@@ -35,6 +35,8 @@
 //! - A row that was unpublished at the cut-over stays with the old relay, whatever updates it.
 //! - A transaction can forward its rows so far with `SET CONSTRAINTS outbox_forward IMMEDIATE`. It must do so before it
 //!   writes to the outbox directly, or else its commit fails.
+//!
+//! Without that statement, altering the table after an insert also fails, with "pending trigger events".
 
 mod encode;
 mod marks;

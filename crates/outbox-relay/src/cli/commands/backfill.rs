@@ -9,6 +9,8 @@
 //! 4. Resume the queue.
 //!
 //! If the destination has already received live events, the backfill is late: past events then follow newer ones.
+//!
+//! Backfilled events keep their creation time, so alerts about old events fire until they are delivered.
 
 use std::time::Duration;
 

@@ -6,6 +6,15 @@
 //! A gap is a range of Kafka offsets, NATS stream sequences or Redis entry IDs. A partition has one range, which grows
 //! until it is acknowledged; the audit log has each addition. On Kafka, a possible gap can start with messages that a
 //! replica had already fetched, and handled later.
+//!
+//! A possible gap means that messages are lost in these cases:
+//!
+//! - Another client moved the subscription, and the skip was not intended.
+//! - A deploy removed or replaced a subscription that still has unread messages.
+//! - A replica kept writing to a former primary after a failover.
+//! - The stream or topic was recreated or truncated while the consumer was behind.
+//! - The broker trimmed or purged an unread message that matched the subscription's filter.
+//! - A restore removed the stored position. Nothing is lost if the consumer never stored one.
 
 use clap::Subcommand;
 use outbox_core::rfc3339_micros;

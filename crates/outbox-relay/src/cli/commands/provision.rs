@@ -1,4 +1,8 @@
 //! `provision`: shows and creates what the routes and the sources need at their brokers.
+//!
+//! `--output json` prints `targets`, each with its `route`, `destination`, `error` and `objects`. A source has a
+//! `consumer`, and its `route` is `null`. An object has `kind`, `name`, `state`, `detail`, `differences` and `risks`.
+//! One that `--grow` has enlarged has the state `exists` and `"grown": true`.
 
 use std::collections::BTreeSet;
 

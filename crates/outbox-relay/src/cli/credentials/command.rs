@@ -1,6 +1,9 @@
 //! Runs `database.password_command`.
 //!
 //! Errors quote neither the command nor its output, because both may contain secrets.
+//!
+//! The command must print one line of up to 65,535 bytes, and exit with status 0. Its standard error is discarded. Its
+//! password takes precedence over `PGPASSWORD` and the password file.
 
 use std::process::Stdio;
 

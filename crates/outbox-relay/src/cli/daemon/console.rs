@@ -1,4 +1,6 @@
 //! The `console` command: the console and the API, without a relay.
+//!
+//! Its `/readyz` reports whether the outbox can be read. It serves `/metrics` only with many outboxes.
 
 use outbox_pg::PgConfig;
 use tokio_util::sync::CancellationToken;

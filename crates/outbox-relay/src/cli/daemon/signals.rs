@@ -1,4 +1,7 @@
 //! SIGTERM, SIGINT and SIGHUP: the first starts a graceful shutdown, the second exits immediately.
+//!
+//! An ignored SIGHUP, as under `nohup`, stays ignored. Only Linux shows whether it is ignored, so on macOS it is left
+//! alone, and kills the process.
 
 use std::io;
 use std::time::Duration;

@@ -2,6 +2,8 @@
 //!
 //! It adds what all operations share, such as authentication, the `outbox` parameter and the error response, so that
 //! each handler need not declare them.
+//!
+//! Behind a proxy that adds a path prefix, the document's server URL lacks that prefix.
 
 use serde_json::{Value, json};
 use utoipa::openapi::OpenApi;

@@ -13,6 +13,9 @@
 //! 3. [`CrashIsolation::on_locked`] takes a suspect from the queue, and asks for its crash marker.
 //! 4. [`CrashIsolation::on_marker_written`] sends the suspect.
 //! 5. [`CrashIsolation::on_published`] releases the lock, and lets other events go on.
+//!
+//! A valid event is blamed if three external kills each occur while it alone is in flight. A crash while a row is being
+//! read, as from a lack of memory, is not attributed to any event.
 
 use std::time::Duration;
 
