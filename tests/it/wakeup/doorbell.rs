@@ -231,7 +231,7 @@ async fn relay_falls_back_to_polling_if_notifications_do_not_arrive_or_the_trigg
     // Listen on a different database, which receives no notifications.
     let elsewhere = PgConfig::new(db.url()).with_listen_url(other.url());
     let error = Doorbell::new(&elsewhere, FALLBACK).unwrap().check().await.unwrap_err();
-    assert!(error.to_string().contains("set database.listen_url to a direct connection"), "{error}");
+    assert!(error.lacks_notifications() && !error.lacks_trigger(), "{error}");
     let recorder = Recorder::new();
     let relay = DoorbellRelay::start(&elsewhere, &recorder);
     for _ in 0..3 {
@@ -243,7 +243,7 @@ async fn relay_falls_back_to_polling_if_notifications_do_not_arrive_or_the_trigg
     assert!(migrate::remove_doorbell(&mut conn, &SchemaName::default()).await.unwrap());
     assert!(!migrate::remove_doorbell(&mut conn, &SchemaName::default()).await.unwrap());
     let error = Doorbell::new(&PgConfig::new(db.url()), FALLBACK).unwrap().check().await.unwrap_err();
-    assert!(error.to_string().contains("is missing or disabled"), "{error}");
+    assert!(error.lacks_trigger() && !error.lacks_notifications(), "{error}");
     let relay = DoorbellRelay::start(&PgConfig::new(db.url()), &recorder);
     for _ in 0..3 {
         let id = enqueue(&mut conn).await;

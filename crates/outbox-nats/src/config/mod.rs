@@ -197,6 +197,13 @@ impl NatsConfig {
         self
     }
 
+    /// Sets the subjects of the stream that `provision` creates.
+    #[must_use]
+    pub fn with_stream_subjects(mut self, subjects: impl IntoIterator<Item = impl Into<String>>) -> Self {
+        self.stream_subjects = subjects.into_iter().map(Into::into).collect();
+        self
+    }
+
     /// Sets the replicas of the stream that `provision` creates.
     #[must_use]
     pub const fn with_replicas(mut self, replicas: u8) -> Self {
