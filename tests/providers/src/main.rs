@@ -3,6 +3,7 @@
 //! With one crypto provider, rustls must choose it by itself. With both, rustls panics in a client that relies on that
 //! choice, so the outbox crates must not.
 
+use std::io::Write as _;
 use std::panic;
 use std::sync::Arc;
 use std::time::Duration;
@@ -187,10 +188,9 @@ fn main() {
     }));
 
     let identity = rcgen::generate_simple_self_signed(["localhost".to_owned()]).expect("valid name");
-    let trusted = tempfile::NamedTempFile::new().expect("a temporary file");
-    std::fs::write(&trusted, identity.cert.pem()).expect("the file is writable");
-    // SAFETY: no other thread has started yet.
-    unsafe { std::env::set_var("SSL_CERT_FILE", trusted.path()) };
+    let trusted = std::env::var("SSL_CERT_FILE").expect("xtask names a file for the certificates that clients trust");
+    let mut file = std::fs::File::create_new(trusted).expect("the file is new");
+    file.write_all(identity.cert.pem().as_bytes()).expect("the file is writable");
 
     let certificate = identity.cert.der().clone();
     let server = Server::new(certificate.clone(), PrivateKeyDer::Pkcs8(identity.signing_key.serialize_der().into()));

@@ -124,9 +124,14 @@ fn providers() -> Outcome {
     }
 
     for features in ["defaults", "ring", "defaults,ring"] {
-        let mut run = cargo(&["run", MANIFEST, "--features", features]);
         // Share the workspace's target directory, so that common dependencies are compiled once.
-        execute(run.env("CARGO_TARGET_DIR", bin_dir().with_file_name("")))?;
+        let mut build = cargo(&["build", MANIFEST, "--features", features]);
+        execute(build.env("CARGO_TARGET_DIR", bin_dir().with_file_name("")))?;
+
+        // The program creates this file.
+        let trusted = bin_dir().join("providers.pem");
+        let _ = std::fs::remove_file(&trusted);
+        execute(Command::new(bin_dir().join("providers")).env("SSL_CERT_FILE", trusted))?;
     }
     Ok(())
 }

@@ -251,6 +251,20 @@ impl DoorbellHealth {
 #[error(transparent)]
 pub struct DoorbellError(ListenError);
 
+impl DoorbellError {
+    /// Whether the trigger is missing or disabled.
+    #[must_use]
+    pub const fn lacks_trigger(&self) -> bool {
+        matches!(self.0, ListenError::NoTrigger { .. })
+    }
+
+    /// Whether notifications don't reach the connection, as behind a pooler in transaction mode.
+    #[must_use]
+    pub const fn lacks_notifications(&self) -> bool {
+        matches!(self.0, ListenError::Pooled | ListenError::NoEcho)
+    }
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;
