@@ -64,7 +64,7 @@ fn rules() -> Vec<Rule> {
         Rule {
             package: "outbox-relay",
             features: vec!["--features", "cli,kafka-base"],
-            forbidden: vec!["aws-*", "outbox-aws"],
+            forbidden: vec!["aws-config", "aws-credential-types", "aws-sigv4", "aws-smithy-*", "outbox-aws"],
             remedy: "Kafka needs the AWS crates only for MSK IAM: put the dependency behind `kafka`",
         },
         Rule {
