@@ -216,6 +216,27 @@ async fn events_are_split_into_concurrent_batches_only_if_the_publisher_supports
 }
 
 #[tokio::test(start_paused = true)]
+async fn busy_broker_with_small_batches_gets_only_full_requests() {
+    let calls = CallMode::Requests(RequestLimits::new(64).with_aggregates_per_request(10));
+    let broker = MemoryPublisher::new().with_capabilities(Capabilities::CAUTIOUS.with_calls(calls));
+    let publisher = Arc::new(broker.with_latency(100 * SECOND));
+    let store = MemoryStore::new();
+    let running = run(config().with_poll_interval(SECOND).with_publish_timeout(600 * SECOND), &store, &publisher);
+
+    // The first 16 events go alone, the next ten share a request, and the last four wait for a response.
+    for aggregate in 0..30 {
+        insert(&store, [aggregate]);
+        elapse(2 * SECOND).await;
+    }
+    assert_eq!(publisher.view(|view| (view.publishes(), view.delivered().len())), (17, 26));
+
+    elapse(200 * SECOND).await;
+    assert_once_in_order(&store, &publisher, 30);
+    assert_eq!(publisher.view(|view| view.publishes()), 18);
+    running.stop().await;
+}
+
+#[tokio::test(start_paused = true)]
 async fn ordered_batch_takes_an_equal_share_of_events_from_each_aggregate() {
     let capabilities = Capabilities::CAUTIOUS.keeping_order_in_batch();
     let (store, publisher) = (MemoryStore::new(), Arc::new(MemoryPublisher::new().with_capabilities(capabilities)));

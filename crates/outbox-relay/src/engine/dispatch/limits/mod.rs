@@ -29,7 +29,8 @@ use crate::engine::context::Context;
 use crate::engine::queue::RetryLimits;
 use crate::engine::window::InFlight;
 
-/// The limit on concurrent calls to a broker: enough to keep it busy while acknowledgements are in transit.
+/// The limit on concurrent calls to a broker: enough to keep it busy while acknowledgements are in transit. A broker
+/// with small batches may get more, but only full ones.
 const MAX_BROKER_CALLS: usize = 16;
 
 /// Events that keep failing may take the requests divided by this.
@@ -98,6 +99,14 @@ impl Calls {
     /// limit on events in flight leaves room for.
     pub(crate) fn max_events(&self, cx: &Context<'_>, batch_size: usize) -> usize {
         cx.window.free_events().min(batch_size).min(self.events_per_call)
+    }
+
+    /// Whether a call of this many events should wait for more, which the next response normally brings.
+    ///
+    /// A broker with small batches may charge for each request. A response frees only its own aggregates, so without
+    /// this wait, those that were once sent apart would each keep a request of their own.
+    pub(crate) fn should_wait_for_full_batch(&self, events: usize) -> bool {
+        self.has_batches() && self.in_flight >= MAX_BROKER_CALLS && events < self.events_per_call
     }
 
     /// Whether the destination can take another call now. The slots are not checked here, because the call's topic is

@@ -30,6 +30,9 @@ impl Batcher {
     pub(crate) fn take(&mut self, cx: &mut Context<'_>, sender: &Sender<'_>) -> Vec<BoxedEvent> {
         let ready_keys = cx.queue.ready_keys();
         let limits = self.limits(cx, sender, ready_keys);
+        if sender.calls.should_wait_for_full_batch(ready_keys.min(limits.max_events)) {
+            return Vec::new();
+        }
 
         let batch = take_group(cx, sender, limits).unwrap_or_else(|| {
             let now = cx.now;
