@@ -5,7 +5,7 @@
 //! `max_in_flight` request slots. It waits up to `request_timeout` for a slot, and then as long again for the response.
 //!
 //! The relay's calls normally have one batch each, and stay within `max_in_flight`. Slots run out only if calls need
-//! several requests, as with large events, several topics or a fan-out, or if routes share the publisher.
+//! several requests, as with large events, several topics or a fan-out, or if routes or outboxes share the publisher.
 
 use std::collections::BTreeMap;
 use std::error::Error;

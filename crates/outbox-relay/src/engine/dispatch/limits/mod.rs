@@ -116,15 +116,18 @@ impl Calls {
     }
 
     /// The limit on the requests of all outboxes that this process serves, if it applies to the next call.
-    pub(crate) fn process_wide_limit(&self) -> Option<usize> {
-        // Every outbox may have one request, however busy the other outboxes are.
-        if self.in_flight == 0 {
+    pub(crate) fn process_wide_limit(&self, cx: &Context<'_>) -> Option<usize> {
+        let max_requests = self.max_requests?;
+
+        // Every outbox may have one request, however busy the other outboxes are. At a broker it may have its equal
+        // share, because an outbox with a backlog would otherwise keep the requests that it took first.
+        let share = if self.has_batches() { max_requests / cx.quota.divisor() } else { 0 };
+        if self.in_flight < share.max(1) {
             return None;
         }
 
         // A publisher that limits each topic expects that some topics do not respond. Their requests must not use up
         // `max_requests`, so the limit is half of it. That leaves the other half for each outbox's first request.
-        let max_requests = self.max_requests?;
         Some(if self.slots.is_some() { max_requests.div_ceil(2) } else { max_requests })
     }
 

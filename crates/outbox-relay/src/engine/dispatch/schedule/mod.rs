@@ -54,7 +54,7 @@ impl Scheduler {
     pub(crate) fn start_calls(&mut self, cx: &mut Context<'_>, sender: &mut Sender<'_>, grant: LeaseGrant) {
         while self.can_start_call(cx, sender, grant) {
             // The outboxes of one process share a limit. Their total must include the calls that this loop has started.
-            if let Some(limit) = sender.calls.process_wide_limit() {
+            if let Some(limit) = sender.calls.process_wide_limit(cx) {
                 cx.quota.record_requests(sender.calls.in_flight);
                 if cx.quota.requests_of_all_outboxes().is_some_and(|total| total >= limit) {
                     return;
