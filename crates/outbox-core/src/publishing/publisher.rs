@@ -455,7 +455,8 @@ pub struct RequestLimits {
     /// outcome. Default `None`: one event.
     pub events_per_request: Option<usize>,
     /// For a broker that takes small batches and keeps no order within them, as SQS does: a request can carry one event
-    /// from each of this many aggregates. Default 1.
+    /// from each of this many aggregates. On an unordered route, each event counts as an aggregate. A request may mix
+    /// topics, so do not combine this with `per_topic` or `events_per_request`. Default 1.
     pub aggregates_per_request: usize,
 }
 

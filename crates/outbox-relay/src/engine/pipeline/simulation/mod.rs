@@ -155,6 +155,16 @@ impl Link {
     }
 }
 
+/// Whether the seed's requests, if it has any, carry several aggregates as those to SQS do. Handlers never do.
+fn has_small_batches(seed: u64) -> bool {
+    !seed.is_multiple_of(2) && !seed.is_multiple_of(3)
+}
+
+fn small_batch_limit(capabilities: Capabilities) -> Option<usize> {
+    let aggregates = capabilities.calls.requests()?.aggregates_per_request;
+    (aggregates > 1).then_some(aggregates)
+}
+
 struct World {
     rng: RefCell<Rng>,
     config: RouteConfig,
@@ -199,6 +209,11 @@ impl World {
         if !capabilities.keeps_order_in_batch && rng.bool() {
             let mut limits = RequestLimits::new(rng.usize(1..5));
             limits.per_topic = rng.bool().then(|| rng.usize(1..3));
+            if has_small_batches(seed) {
+                // There are few aggregates, so only a low limit is reached.
+                limits.aggregates_per_request = Rng::with_seed(!seed).usize(2..5);
+                limits.per_topic = None;
+            }
             capabilities.calls =
                 if seed.is_multiple_of(3) { CallMode::Handlers(limits) } else { CallMode::Requests(limits) };
         } else if seed.is_multiple_of(2) {
@@ -207,7 +222,9 @@ impl World {
         let broker = Arc::new(Mutex::new(Broker { seed, ..Broker::default() }));
         let script = Arc::clone(&broker);
         let publisher = match rng.usize(..6) {
-            max_run @ 1..4 => MemoryPublisher::new().with_ordered_batches(max_run * max_run),
+            max_run @ 1..4 if small_batch_limit(capabilities).is_none() => {
+                MemoryPublisher::new().with_ordered_batches(max_run * max_run)
+            }
             _ => MemoryPublisher::new(),
         };
         let publisher = publisher.with_capabilities(capabilities).with_script(move |event, nth| {
@@ -254,6 +271,18 @@ impl World {
             let row = &write.write_back;
             let faults = self.broker.lock().unwrap().events.get(&row.id).map_or(0, |(faults, _)| *faults);
             assert!(row.attempts <= faults, "an outage used an attempt: {row:?}");
+        }
+    }
+
+    /// Checks that no request exceeds the publisher's limit, or has two events that must stay in order.
+    fn check_request(&self, command: &Command) {
+        let Command::Publish { batch, .. } = command else { return };
+        let Some(limits) = self.publisher.capabilities().calls.requests() else { return };
+        assert!(batch.len() <= limits.aggregates_per_request, "a request has too many events: {batch:?}");
+
+        if self.config.ordering == Ordering::Aggregate {
+            let aggregates: BTreeSet<_> = batch.iter().map(|in_flight| in_flight.event.aggregate).collect();
+            assert_eq!(aggregates.len(), batch.len(), "a request has two events of one aggregate: {batch:?}");
         }
     }
 
@@ -379,6 +408,7 @@ async fn relay(world: Rc<World>, link: Arc<Link>) {
             // A release gives up deleting acknowledged events whose rows are locked, so each may be published again.
             world.allow_duplicates(locked - pipeline.cx.window.stuck_events());
             check_releases(&pipeline, &commands[issued..]);
+            commands[issued..].iter().for_each(|command| world.check_request(command));
             if let Some(stop) = stop {
                 world.allow_duplicates(if stop == Stop::LeaseLost {
                     config.window

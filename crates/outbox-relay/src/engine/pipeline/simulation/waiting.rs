@@ -12,10 +12,10 @@ const SECOND: Duration = Duration::from_secs(1);
 /// The duration of every request.
 const LATENCY: Duration = Duration::from_millis(10);
 
-/// A failing event's error. Only a request can be refused for one aggregate.
-fn error(rng: &mut Rng, has_requests: bool) -> PublishError {
+/// A failing event's error. Only a request with one event can be refused for one aggregate.
+fn error(rng: &mut Rng, is_sent_alone: bool) -> PublishError {
     let of = |kind| PublishError::new(kind, "injected");
-    match rng.u8(..if has_requests { 6 } else { 3 }) {
+    match rng.u8(..if is_sent_alone { 6 } else { 3 }) {
         0 => of(ErrorKind::Rejected),
         1 => of(ErrorKind::Failed),
         2 => of(ErrorKind::Failed).ambiguous(),
@@ -36,8 +36,12 @@ impl Run {
     fn new(seed: u64) -> Self {
         let mut rng = Rng::with_seed(seed);
         let has_requests = rng.u8(..4) > 0;
-        let requests = Capabilities::CAUTIOUS.with_calls(CallMode::Requests(RequestLimits::new(rng.usize(1..33))));
-        let (fixable, broken) = (error(&mut rng, has_requests), error(&mut rng, has_requests));
+        let aggregates = if has_small_batches(seed) { 10 } else { 1 };
+        let limits = RequestLimits::new(rng.usize(1..33)).with_aggregates_per_request(aggregates);
+        let requests = Capabilities::CAUTIOUS.with_calls(CallMode::Requests(limits));
+
+        let is_sent_alone = has_requests && aggregates == 1;
+        let (fixable, broken) = (error(&mut rng, is_sent_alone), error(&mut rng, is_sent_alone));
 
         let is_fixed = Arc::new(AtomicBool::new(false));
         let fixed = Arc::clone(&is_fixed);
