@@ -13,7 +13,7 @@ use outbox_core::{
 use tokio::sync::OwnedMutexGuard;
 use tokio::time::Instant;
 
-use super::queue::{Reload, Waiting};
+use super::buffer::{Reload, Waiting};
 use super::window::{InFlight, Permit};
 use crate::telemetry::BatchTimer;
 
@@ -258,7 +258,7 @@ pub(super) enum Stop {
     OtherRoutesActive,
     /// The database restarted and IDs may have been reset, so the outbox must be rescanned.
     DatabaseRestarted,
-    /// An operator resumed the route. Rows may have been deleted during the pause, so queued events must be read from
+    /// An operator resumed the route. Rows may have been deleted during the pause, so buffered events must be read from
     /// the database again.
     ResumedAfterPause,
     /// This relay cannot deliver, and another one can.

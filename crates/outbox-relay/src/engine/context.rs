@@ -6,9 +6,9 @@ use outbox_core::{Envelope, StoreError};
 use tokio::time::Instant;
 
 use super::backoff::StoreBackoff;
+use super::buffer::{Buffer, Load};
 use super::command::Stop;
 use super::event::Event;
-use super::queue::{Load, Queue};
 use super::quota::Quota;
 use super::recovery::Recovery;
 use super::window::{InFlight, Window};
@@ -25,7 +25,7 @@ pub(super) struct Context<'a> {
     /// The stages' only random number generator, so that a seed reproduces a simulation.
     pub(super) rng: fastrand::Rng,
     /// The events that wait to be published.
-    pub(super) queue: Queue,
+    pub(super) buffer: Buffer,
     /// The limit on events in flight.
     pub(super) window: Window,
     /// Tracks the events taken over from crashed relays.
@@ -43,7 +43,7 @@ impl<'a> Context<'a> {
             reporter,
             now,
             rng: fastrand::Rng::with_seed(seed),
-            queue: Queue::new(config, now),
+            buffer: Buffer::new(config, now),
             window: Window::new(config.window, config.window_bytes),
             recovery: Recovery::new(config.cautious_window()),
             quota: Quota::new(None),
@@ -54,10 +54,10 @@ impl<'a> Context<'a> {
 
     /// Recomputes the pipeline's quota from its load, and resizes the buffer and the window if the quota has changed.
     pub(super) fn update_quota(&mut self, has_backlog: bool) {
-        let Self { config, quota, queue, window, .. } = self;
+        let Self { config, quota, buffer, window, .. } = self;
 
-        let events = queue.active().events + queue.stuck().events + window.events();
-        let bytes = queue.active().bytes + queue.stuck().bytes + window.bytes();
+        let events = buffer.active().events + buffer.stuck().events + window.events();
+        let bytes = buffer.active().bytes + buffer.stuck().bytes + window.bytes();
         let has_changed = quota.update(has_backlog, events, bytes);
         if !has_changed {
             return;
@@ -67,7 +67,7 @@ impl<'a> Context<'a> {
 
         let budget =
             Load { events: quota.event_limit(config.queue_events), bytes: quota.byte_limit(config.queue_bytes) };
-        queue.resize(budget, quota.byte_limit(config.max_batch_bytes), long_call_within(quota, config), self.now);
+        buffer.resize(budget, quota.byte_limit(config.max_batch_bytes), long_call_within(quota, config), self.now);
     }
 
     /// The size of a full long call, or zero if the route has no long calls.
@@ -118,14 +118,14 @@ impl<'a> Context<'a> {
     /// Returns an event to the buffer, to be published again.
     pub(super) fn requeue(&mut self, InFlight { event, permit }: InFlight) {
         self.window.release(permit);
-        self.queue.put_back(event);
+        self.buffer.put_back(event);
     }
 
     /// Drops an event whose row no longer exists.
     pub(super) fn remove(&mut self, InFlight { event, permit }: InFlight) {
         self.window.release(permit);
-        self.queue.finish(&event);
-        self.queue.forget(event.id());
+        self.buffer.finish(&event);
+        self.buffer.forget(event.id());
         self.recovery.record_finished(event.id());
     }
 }

@@ -40,7 +40,7 @@ impl CrashReset {
         }
 
         self.next_prune = cx.now + PRUNE_INTERVAL;
-        cx.recovery.retain_inherited(|key| cx.queue.is_progressing(key));
+        cx.recovery.retain_inherited(|key| cx.buffer.is_progressing(key));
     }
 
     /// Begins a reset if no inherited event is left, and returns the buckets for which the caller must now send it.
@@ -64,6 +64,6 @@ impl CrashReset {
 
         cx.reporter.clear_store_error(StoreCall::ResetCrashes);
         cx.recovery.stop_tracking(buckets);
-        cx.queue.set_suspect_buckets(cx.recovery.suspect_buckets(), cx.now);
+        cx.buffer.set_suspect_buckets(cx.recovery.suspect_buckets(), cx.now);
     }
 }

@@ -244,7 +244,7 @@ impl Lease {
         // If the owners of a bucket have crashed repeatedly, its events are suspected of being the cause.
         cx.recovery.track_gained(gained);
         let suspect_buckets = cx.recovery.suspect_buckets();
-        cx.queue.set_suspect_buckets(suspect_buckets, cx.now);
+        cx.buffer.set_suspect_buckets(suspect_buckets, cx.now);
 
         if !suspect_buckets.is_empty() {
             tracing::warn!(

@@ -1,6 +1,6 @@
 //! The delivery engine: one pipeline per route.
 //!
-//! Events flow [`fetch`] → [`queue`] → [`dispatch`] → [`completion`], for the buckets that [`lease`] holds. The stages
+//! Events flow [`fetch`] → [`buffer`] → [`dispatch`] → [`completion`], for the buckets that [`lease`] holds. The stages
 //! share the buffer. They do no I/O and never import each other.
 //!
 //! [`pipeline`] connects the stages and produces [`command`]s. [`route`] acquires the lease and drives the pipeline in
@@ -10,7 +10,7 @@
 //!
 //! | Word | Meaning |
 //! |---|---|
-//! | Buffer | The events in memory that wait to be published, which [`queue`] holds |
+//! | Buffer | The events in memory that wait to be published, which [`buffer`] holds |
 //! | Key | The unit of order: an aggregate, or a single event on an unordered route |
 //! | Spill, reload | To drop an event from memory for lack of space, and to read it again |
 //! | Stuck, active | A stuck key or row may have to wait for long. All others are active |
@@ -23,6 +23,7 @@ mod acks;
 mod acquire;
 mod background;
 mod backoff;
+mod buffer;
 mod command;
 mod completion;
 mod context;
@@ -39,7 +40,6 @@ mod idle;
 mod lease;
 mod owned_buckets;
 mod pipeline;
-mod queue;
 mod quota;
 mod rebalance;
 mod recovery;

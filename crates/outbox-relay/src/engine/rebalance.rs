@@ -3,7 +3,7 @@
 //! Each renewal of the lease returns how many buckets this relay should own, and how many are free.
 //! To release an excess bucket, the relay:
 //!
-//! 1. drops its queued events, and waits until none is in flight;
+//! 1. drops its buffered events, and waits until none is in flight;
 //! 2. removes it from its own `Ownership`;
 //! 3. only then tells the store, and repeats that call until it succeeds.
 //!
@@ -127,7 +127,7 @@ impl Rebalance {
     /// Sets the excess buckets. The buffer drops their events.
     pub(super) fn set_to_release(&mut self, cx: &mut Context<'_>, buckets: Buckets) {
         self.to_release = buckets;
-        cx.queue.set_buckets_to_release(buckets);
+        cx.buffer.set_buckets_to_release(buckets);
     }
 
     /// Ends an acquisition, whatever its result, or a release that has succeeded.
@@ -165,7 +165,7 @@ fn choose_excess(cx: &Context<'_>, owned: Buckets, share: usize) -> Buckets {
     }
 
     // An acknowledged event has left the buffer, but still shows that its bucket is in use.
-    let keys = cx.queue.keys_by_bucket();
+    let keys = cx.buffer.keys_by_bucket();
     let load = |bucket: u16| keys[usize::from(bucket)].max(cx.window.events_in_bucket(bucket).min(1));
 
     // Among equals, the highest go first. That keeps bucket 0, whose owner runs the jobs that only one relay runs.

@@ -278,7 +278,7 @@ fn build_pipeline<'a>(
     let mut cx = Context::new(&executor.config, reporter, Instant::now(), seed);
     if let Some(tenant) = &executor.tenant {
         cx.quota = Quota::new(Some(Arc::clone(&tenant.shared)));
-        cx.queue.share_retry_budget(&tenant.shared.retrying_outboxes);
+        cx.buffer.share_retry_budget(&tenant.shared.retrying_outboxes);
     }
 
     let lease = Lease::new(&mut cx, acquired.ownership.clone(), acquired.sent_at);

@@ -76,7 +76,7 @@ impl Completion {
         let write_back = match action {
             StoreAction::Settle => return self.settler.push(cx, in_flight),
             StoreAction::Fail(failure) => {
-                cx.queue.record_failure(event.key);
+                cx.buffer.record_failure(event.key);
                 failed(cx, event, failure)
             }
             StoreAction::WriteCrashMarker(purpose) => {

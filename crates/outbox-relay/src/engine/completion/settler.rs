@@ -64,7 +64,7 @@ impl Settler {
         }
 
         // The aggregate's next event may be published at once. It need not wait for the DELETE.
-        cx.queue.finish(&event);
+        cx.buffer.finish(&event);
 
         // If the event was taken over from a crashed relay, crash recovery no longer waits for it.
         cx.recovery.record_finished(id);
@@ -154,5 +154,5 @@ impl Settler {
 /// Frees an event's permit, and drops the record of its ID, which has kept the row from being read again.
 fn release(cx: &mut Context<'_>, acked: Acked) {
     cx.window.release(acked.permit);
-    cx.queue.forget(acked.confirmed.id);
+    cx.buffer.forget(acked.confirmed.id);
 }

@@ -1,7 +1,7 @@
 //! Applies the results of write-backs: an event's retry, dead letter, block or crash count.
 //!
 //! [`WriteQueue`] chooses the writes of each statement. The rest of an event's aggregate waits until its write-back
-//! has committed. The event then returns to the event queue (`cx.queue`), unless it has left the outbox.
+//! has committed. The event then returns to the buffer (`cx.buffer`), unless it has left the outbox.
 //!
 //! After a crash marker, the event returns to the dispatch stage instead, and is published. If the relay survives, the
 //! event's outcome clears the marker.
@@ -43,7 +43,7 @@ pub(super) fn on_committed(
             WriteBackStatus::Fenced => cx.requeue(write.in_flight),
             WriteBackStatus::Locked => {
                 // The aggregate waits for this write, so its other events are dropped from memory (spilled).
-                cx.queue.spill_until_written_back(write.in_flight.event.key);
+                cx.buffer.spill_until_written_back(write.in_flight.event.key);
                 pending.mark_stuck(write, cx.now);
             }
         }
@@ -76,7 +76,7 @@ pub(super) fn on_rejected(
     // The statements get ever smaller, until the offending write fails alone. Its aggregate then waits, as for a lock.
     let jitter = cx.rng.f64();
     if let Some(offending) = pending.end_and_retry(writes, cx.now, jitter) {
-        cx.queue.spill_until_written_back(offending.in_flight.event.key);
+        cx.buffer.spill_until_written_back(offending.in_flight.event.key);
         log_rejected_write(cx, offending, error);
     }
     None
@@ -102,7 +102,7 @@ fn log_rejected_write(cx: &mut Context<'_>, write: &Write, error: &StoreError) {
     }
 }
 
-/// Applies a committed write-back to its event, which returns to the event queue unless it is a dead letter.
+/// Applies a committed write-back to its event, which returns to the buffer unless it is a dead letter.
 fn apply_committed(cx: &mut Context<'_>, write: Write) {
     let Write { write_back, mut in_flight, .. } = write;
     let event = &mut in_flight.event;

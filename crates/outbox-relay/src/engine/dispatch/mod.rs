@@ -1,4 +1,4 @@
-//! The dispatch stage: takes events from the queue, starts publish calls and acts on their results.
+//! The dispatch stage: takes events from the buffer, starts publish calls and acts on their results.
 //!
 //! The pipeline calls [`Dispatch::poll`] to start calls, and the `on_*` methods with their responses. This stage does
 //! no I/O. It produces `Command`s, such as publish calls, for the executor to run, and `StoreAction`s for the
@@ -52,7 +52,7 @@ const LOG_TARGET: &str = "outbox_relay::engine::dispatch";
 /// How often topics that no longer fail are forgotten.
 const PRUNE_INTERVAL: Duration = Duration::from_secs(1);
 
-/// Takes events from the queue, and produces publish commands and the actions for the completion stage.
+/// Takes events from the buffer, and produces publish commands and the actions for the completion stage.
 #[derive(Debug)]
 pub(super) struct Dispatch<'a> {
     /// The state that all parts share: the calls in flight, the destination's health, the paused topics, and the
@@ -80,7 +80,7 @@ impl<'a> Dispatch<'a> {
         let capabilities = publisher.capabilities();
         cx.reporter.set_has_handlers(capabilities.calls.has_handlers());
         let sender = Sender::new(cx, publisher, capabilities, destination);
-        cx.queue.set_retry_limits(sender.calls.retry_limits(cx));
+        cx.buffer.set_retry_limits(sender.calls.retry_limits(cx));
 
         Self { sender, scheduler: Scheduler::new(cx), next_prune: cx.now }
     }
@@ -94,7 +94,7 @@ impl<'a> Dispatch<'a> {
 
         if cx.now >= self.next_prune {
             self.next_prune = cx.now + PRUNE_INTERVAL;
-            self.sender.topics.prune(|topic| cx.queue.has_failed_events_of(topic), cx.now);
+            self.sender.topics.prune(|topic| cx.buffer.has_failed_events_of(topic), cx.now);
             self.sender.acks.prune();
         }
     }
@@ -279,7 +279,7 @@ impl Dispatch<'_> {
             return;
         }
 
-        if cx.queue.is_empty() || (!self.has_paused_topics() && cx.queue.is_idle(cx.now)) {
+        if cx.buffer.is_empty() || (!self.has_paused_topics() && cx.buffer.is_idle(cx.now)) {
             self.sender.destination.clear_outage(cx.now);
         }
     }

@@ -15,11 +15,11 @@ use super::faults::{Destination, Topics};
 use super::hints;
 use super::limits::Calls;
 use crate::engine::acks::Acks;
+use crate::engine::buffer::State;
 use crate::engine::command::{Command, Failure, LeaseGrant, Purpose, StoreAction, Verdict};
 use crate::engine::context::Context;
 use crate::engine::event::{BoxedEvent, Event, MAX_CRASHES};
 use crate::engine::failure::Evidence;
-use crate::engine::queue::State;
 use crate::engine::window::InFlight;
 
 /// The publish calls of one lease. The code that starts calls and the code that handles their outcomes share this.

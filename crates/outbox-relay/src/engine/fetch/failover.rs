@@ -1,4 +1,4 @@
-//! Tracks the failover check, which shows whether the queued events come from a server that has been replaced.
+//! Tracks the failover check, which shows whether the buffered events come from a server that has been replaced.
 //!
 //! Any read fails if the database has been restarted or replaced, so the check only has to succeed.
 //!

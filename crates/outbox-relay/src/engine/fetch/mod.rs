@@ -32,15 +32,15 @@ use self::failover::FailoverCheck;
 use self::lane::LaneSlot;
 pub(super) use self::refresh::Refresh;
 use self::schedule::ReadSchedule;
-use self::space::QueueSpace;
+use self::space::BufferSpace;
 use self::sweep::Sweep;
 use self::turns::{DueJobs, Job, Turns};
+use super::buffer::Reload;
 use super::command::{Command, LeaseGrant, ReadKind, Stop, StoreResult};
 use super::context::Context;
-use super::queue::Reload;
 use crate::telemetry::{BatchTimer, LiveCounters, StoreCall};
 
-/// Decides what the lane reads next, and queues the events that it returns.
+/// Decides what the lane reads next, and buffers the events that it returns.
 #[derive(Debug)]
 pub(super) struct Fetch {
     /// The lane, or else what it is busy with.
@@ -53,7 +53,7 @@ pub(super) struct Fetch {
     sweep: Sweep,
     failover_check: FailoverCheck,
     /// Decides whether the events of another read would fit into the buffer.
-    queue_space: QueueSpace,
+    buffer_space: BufferSpace,
     /// Chooses among the jobs that are due, so that none starves.
     turns: Turns,
 }
@@ -66,14 +66,14 @@ impl Fetch {
             schedule: ReadSchedule::new(cx),
             sweep: Sweep::new(cx.config.full_sweep_interval, cx.now),
             failover_check: FailoverCheck::NotNeeded,
-            queue_space: QueueSpace::default(),
+            buffer_space: BufferSpace::default(),
             turns: Turns::default(),
         }
     }
 
     /// The times at which to poll again: for the next forward read, to make space in the buffer, and for the sweep.
     pub(super) fn deadlines(&self) -> [Option<Instant>; 3] {
-        [self.schedule.next_read(), self.queue_space.deadline(), Some(self.sweep.due())]
+        [self.schedule.next_read(), self.buffer_space.deadline(), Some(self.sweep.due())]
     }
 
     /// Whether the next forward read waits for [`wake`](Self::wake).
@@ -108,7 +108,7 @@ impl Fetch {
         self.schedule.wake(now);
     }
 
-    /// Asks for a read that shows whether the database has failed over. If it has, the queued events may be obsolete.
+    /// Asks for a read that shows whether the database has failed over. If it has, the buffered events may be obsolete.
     pub(super) const fn request_failover_check(&mut self) {
         self.failover_check = FailoverCheck::Due;
     }
@@ -137,21 +137,21 @@ impl Fetch {
             return None;
         }
 
-        self.queue_space.log_if_too_many_spilled(cx);
+        self.buffer_space.log_if_too_many_spilled(cx);
         let job = self.begin_next_job(cx, can_publish)?;
         Some(self.lend_lane(cx, job))
     }
 
     /// A rewound lane returns the spilled events as new ones, so they need no reload.
     fn on_lane_rewound(&mut self, cx: &mut Context<'_>) {
-        cx.queue.forget_all_spilled();
+        cx.buffer.forget_all_spilled();
         self.schedule.read_at(cx.now);
     }
 
     /// Chooses the lane's next job, and records that it has had its turn.
     fn begin_next_job(&mut self, cx: &mut Context<'_>, can_publish: bool) -> Option<Job> {
         // Any forward read may spill the events of more aggregates, and the buffer can track only so many.
-        let may_read_forward = !cx.queue.has_too_many_spilled_aggregates();
+        let may_read_forward = !cx.buffer.has_too_many_spilled_aggregates();
         if !may_read_forward {
             // Skip the failover check, which is a forward read, and let publishing go on unchecked. Otherwise each
             // would wait for the other, because only publishing reduces the number of spilled aggregates.
@@ -163,16 +163,16 @@ impl Fetch {
             return Some(Job::Read(ReadKind::FailoverCheck));
         }
 
-        // A full queue must not block reads for long, unless nothing can be published anyway.
+        // A full buffer must not block reads for long, unless nothing can be published anyway.
         let read_size = self.schedule.size();
-        self.queue_space.spill_if_stalled(cx, read_size, can_publish);
-        let space = self.queue_space.space_for(cx, read_size);
+        self.buffer_space.spill_if_stalled(cx, read_size, can_publish);
+        let space = self.buffer_space.space_for(cx, read_size);
 
         // Forward reads are due less often while nothing can be published.
         let is_forward_due = self.schedule.is_due(cx, can_publish, self.lane_slot.since_last_read_started(cx.now));
         let due = DueJobs {
             forward_read: is_forward_due && may_read_forward && space.allows_forward_read(),
-            reload: cx.queue.wants_reload() && space.allows_reload(),
+            reload: cx.buffer.wants_reload() && space.allows_reload(),
             sweep: cx.now >= self.sweep.due(),
         };
         self.turns.next_job(cx, due)
@@ -220,7 +220,7 @@ impl Fetch {
                 return on_store_error(cx, StoreCall::Read, &error);
             }
             (ReadKind::Reload(reload), Err(error)) => {
-                cx.queue.abort_reload(&reload);
+                cx.buffer.abort_reload(&reload);
                 return on_store_error(cx, StoreCall::Reload, &error);
             }
         }
@@ -234,7 +234,7 @@ impl Fetch {
         self.discard_released(cx, grant, &mut batch.events);
 
         let delivery_timer = Some(BatchTimer::begin(&cx.reporter.counters, cx.now));
-        cx.queue.end_reload(reload, batch.covered_through, batch.events, delivery_timer, cx.now);
+        cx.buffer.end_reload(reload, batch.covered_through, batch.events, delivery_timer, cx.now);
     }
 
     fn on_forward_read(&mut self, cx: &mut Context<'_>, grant: LeaseGrant, mut batch: ReadBatch) {
@@ -246,7 +246,7 @@ impl Fetch {
 
         self.discard_released(cx, grant, &mut batch.events);
         self.inform_crash_recovery(cx, grant, &batch);
-        self.enqueue_new_events(cx, batch);
+        self.buffer_new_events(cx, batch);
     }
 
     /// Discards the events of buckets that were released during the read, even if they have been acquired again. Their
@@ -254,7 +254,7 @@ impl Fetch {
     fn discard_released(&self, cx: &mut Context<'_>, grant: LeaseGrant, events: &mut Vec<Claimed>) {
         let not_held = self.lane_buckets.not_held_throughout(grant);
         for event in events.extract_if(.., |event| not_held.contains(event.bucket)) {
-            cx.queue.forget(event.envelope.id);
+            cx.buffer.forget(event.envelope.id);
         }
     }
 
@@ -263,23 +263,23 @@ impl Fetch {
         // Even a read that reached the end of the outbox has not covered the buckets acquired while it ran.
         let has_read_all_buckets = batch.complete && self.lane_buckets.is_up_to_date(grant);
 
-        let events_with_ordering_keys = batch.events.iter().map(|event| (event, cx.queue.key_of(event)));
+        let events_with_ordering_keys = batch.events.iter().map(|event| (event, cx.buffer.key_of(event)));
         cx.recovery.record_read(events_with_ordering_keys, has_read_all_buckets);
     }
 
-    fn enqueue_new_events(&mut self, cx: &mut Context<'_>, batch: ReadBatch) {
+    fn buffer_new_events(&mut self, cx: &mut Context<'_>, batch: ReadBatch) {
         let delivery_timer = Some(BatchTimer::begin(&cx.reporter.counters, cx.now));
 
         // The lane has `passed_over` the aggregates whose events would only be spilled, so the buffer must reload
         // those. If it gains few `active` events, which are those that can be published soon, most of the read was
         // spilled.
-        let active_before = cx.queue.active().events;
-        cx.queue.add_new_events(batch.events, &batch.passed_over, delivery_timer, cx.now);
-        let active_after = cx.queue.active().events;
-        self.queue_space.record_forward_read(cx, active_before, active_after);
+        let active_before = cx.buffer.active().events;
+        cx.buffer.add_new_events(batch.events, &batch.passed_over, delivery_timer, cx.now);
+        let active_after = cx.buffer.active().events;
+        self.buffer_space.record_forward_read(cx, active_before, active_after);
 
         // If no reload is needed any more, clear the error of any that failed earlier.
-        if cx.queue.spilled_aggregates() == 0 {
+        if cx.buffer.spilled_aggregates() == 0 {
             cx.reporter.clear_store_error(StoreCall::Reload);
         }
     }

@@ -9,10 +9,10 @@ use std::time::Duration;
 use outbox_core::RetryState;
 use tokio::time::Instant;
 
+use crate::engine::buffer::{Refreshed, Waiting};
 use crate::engine::command::{Command, StoreResult};
 use crate::engine::context::Context;
 use crate::engine::event::Key;
-use crate::engine::queue::{Refreshed, Waiting};
 use crate::engine::window::InFlight;
 use crate::telemetry::{LiveGauges, StoreCall};
 
@@ -57,7 +57,7 @@ impl Refresh {
             return None;
         }
 
-        let is_mark_due = !self.is_in_pass && cx.now >= self.mark_due && cx.queue.waiting_count() > PAGE;
+        let is_mark_due = !self.is_in_pass && cx.now >= self.mark_due && cx.buffer.waiting_count() > PAGE;
         let command = if is_mark_due { Some(Command::ReadOperatorMark) } else { self.read_page(cx) };
         self.in_flight = command.is_some();
         command
@@ -70,17 +70,17 @@ impl Refresh {
         }
 
         let size = if self.is_in_pass { PASS_PAGE } else { PAGE };
-        let mut waiting = cx.queue.waiting_after(self.after, size);
+        let mut waiting = cx.buffer.waiting_after(self.after, size);
         self.after = waiting.get(size - 1).map(|last| last.key);
         self.is_in_pass &= self.after.is_some();
 
         if is_due {
-            LiveGauges::set(&cx.reporter.gauges.blocked, cx.queue.blocked_events());
+            LiveGauges::set(&cx.reporter.gauges.blocked, cx.buffer.blocked_events());
 
             // Use the shorter interval only if some event waits to be retried. Events of paused topics do not need it.
-            let is_small = (1..=SMALL_PAGE).contains(&cx.queue.waiting_count());
+            let is_small = (1..=SMALL_PAGE).contains(&cx.buffer.waiting_count());
             self.due = cx.now + if is_small { cx.config.poll_interval.min(INTERVAL) } else { INTERVAL };
-            waiting.extend(cx.queue.waiting_for_topics().take(if is_small { SMALL_PAGE } else { PAGE }));
+            waiting.extend(cx.buffer.waiting_for_topics().take(if is_small { SMALL_PAGE } else { PAGE }));
         }
 
         if waiting.is_empty() {
@@ -128,7 +128,7 @@ impl Refresh {
 
         let mut deleted = Vec::new();
         for (waiting, state) in waiting.iter().zip(states) {
-            if let Refreshed::Deleted(event) = cx.queue.apply_stored_state(waiting, state, cx.now) {
+            if let Refreshed::Deleted(event) = cx.buffer.apply_stored_state(waiting, state, cx.now) {
                 deleted.push(cx.window.admit(event));
             }
         }

@@ -5,8 +5,8 @@
 
 use outbox_core::{ReadRequest, ReadScope};
 
+use crate::engine::buffer::Reload;
 use crate::engine::context::Context;
-use crate::engine::queue::Reload;
 use crate::telemetry::LiveCounters;
 
 /// Asks for up to `max_events` new events, or for fewer if this outbox shares its limits with others.
@@ -19,19 +19,19 @@ pub(super) fn forward_read(cx: &mut Context<'_>, max_events: usize) -> ReadReque
 /// Asks for events that the buffer has spilled.
 pub(super) fn reload(cx: &mut Context<'_>, reload: &Reload) -> ReadRequest {
     let scope = ReadScope::Keys { keys: reload.aggregates.clone(), after: reload.after, through: reload.through };
-    let max_bytes = cx.queue.max_reload_bytes();
+    let max_bytes = cx.buffer.max_reload_bytes();
     build(cx, scope, reload.max_events, max_bytes)
 }
 
 /// Moves the buffer's record of the events that have left memory into a request, which must therefore be sent.
 fn build(cx: &mut Context<'_>, scope: ReadScope, max_events: usize, max_bytes: usize) -> ReadRequest {
-    let spilled = cx.queue.take_newly_spilled();
+    let spilled = cx.buffer.take_newly_spilled();
     cx.recovery.record_spilled(&spilled);
     LiveCounters::increment(&cx.reporter.counters.spilled, spilled.len());
 
-    let deleted_or_released = cx.queue.take_forgotten();
+    let deleted_or_released = cx.buffer.take_forgotten();
     // The lane may skip these aggregates, because their events would only be spilled.
-    let unwanted = cx.queue.unwanted();
+    let unwanted = cx.buffer.unwanted();
 
     ReadRequest { scope, max_events, max_bytes, forget: deleted_or_released, dropped: spilled, unwanted }
 }

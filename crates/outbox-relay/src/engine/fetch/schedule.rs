@@ -17,7 +17,7 @@ const MIN_LINGER: Duration = Duration::from_millis(2);
 const MAX_LINGER: Duration = Duration::from_secs(1);
 
 /// The interval between reads while nothing can be published. Reads must continue, because they detect a database
-/// failover or restore, which invalidates the queued events.
+/// failover or restore, which invalidates the buffered events.
 const OUTAGE_READ_INTERVAL: Duration = Duration::from_secs(2);
 
 /// The timing and size of the reads of new events.
@@ -50,8 +50,8 @@ impl ReadSchedule {
     }
 
     pub(super) fn is_due(&self, cx: &Context<'_>, can_publish: bool, since_last_read: Duration) -> bool {
-        // While the events that are already queued cannot be published, there is no hurry to read more.
-        let is_in_outage = !can_publish && cx.queue.has_ready();
+        // While the events that are already buffered cannot be published, there is no hurry to read more.
+        let is_in_outage = !can_publish && cx.buffer.has_ready();
         if is_in_outage && since_last_read < OUTAGE_READ_INTERVAL {
             return false;
         }

@@ -13,8 +13,8 @@ pub(super) struct FetchSize {
 
 impl FetchSize {
     /// Limits a read to half the buffer, because the events of a larger read would be spilled.
-    pub(super) fn new(batch: usize, queue: usize) -> Self {
-        let max = (MAX_BATCHES * batch).min(queue / 2).max(batch);
+    pub(super) fn new(batch: usize, buffer: usize) -> Self {
+        let max = (MAX_BATCHES * batch).min(buffer / 2).max(batch);
         Self { batch, max, events: batch }
     }
 
@@ -22,9 +22,9 @@ impl FetchSize {
         self.events
     }
 
-    /// Whether `queued` events are too few to keep the publisher busy during the next read.
-    pub(super) fn needs_more(&self, queued: usize) -> bool {
-        queued < self.events.max(2 * self.batch)
+    /// Whether `buffered` events are too few to keep the publisher busy during the next read.
+    pub(super) fn needs_more(&self, buffered: usize) -> bool {
+        buffered < self.events.max(2 * self.batch)
     }
 
     /// Adapts the size after a read that found this many events. A `complete` read reached the end of the outbox.
@@ -58,7 +58,7 @@ mod tests {
     }
 
     #[test]
-    fn read_size_is_capped_by_the_queue_capacity() {
+    fn read_size_is_capped_by_the_buffer_capacity() {
         let mut size = FetchSize::new(10, 30);
         size.record(10, false);
         assert_eq!(size.events(), 15);

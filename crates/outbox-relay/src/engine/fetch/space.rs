@@ -12,7 +12,7 @@ use crate::engine::context::Context;
 
 /// What the fetch stage knows about the space in the buffer.
 #[derive(Debug, Default)]
-pub(super) struct QueueSpace {
+pub(super) struct BufferSpace {
     /// Whether the next forward read is expected to add few events to the buffer, because most will be spilled.
     expects_spilling: bool,
     /// Set only while events can be published, but the buffer has no space for another read.
@@ -21,7 +21,7 @@ pub(super) struct QueueSpace {
     had_too_many_spilled: bool,
 }
 
-impl QueueSpace {
+impl BufferSpace {
     /// When [`spill_if_stalled`](Self::spill_if_stalled) may make space.
     pub(super) fn deadline(&self) -> Option<Instant> {
         self.stall.map(Stall::deadline)
@@ -29,12 +29,12 @@ impl QueueSpace {
 
     /// Logs when the buffer reaches its limit on spilled aggregates, which stops the reads of new events.
     pub(super) fn log_if_too_many_spilled(&mut self, cx: &Context<'_>) {
-        let has_too_many = cx.queue.has_too_many_spilled_aggregates();
+        let has_too_many = cx.buffer.has_too_many_spilled_aggregates();
         if has_too_many && !self.had_too_many_spilled {
             tracing::warn!(
                 target: "outbox_relay::engine::fetch",
                 route = cx.config.name,
-                aggregates = cx.queue.spilled_aggregates(),
+                aggregates = cx.buffer.spilled_aggregates(),
                 "too many waiting aggregates; pausing reads until some are published"
             );
         }
@@ -42,13 +42,13 @@ impl QueueSpace {
         self.had_too_many_spilled = has_too_many;
     }
 
-    /// Tracks how long a full queue has blocked reads, and makes space if that is too long.
+    /// Tracks how long a full buffer has blocked reads, and makes space if that is too long.
     pub(super) fn spill_if_stalled(&mut self, cx: &mut Context<'_>, size: &FetchSize, can_publish: bool) {
         if let Some(stall) = &mut self.stall
-            && stall.must_spill(cx.queue.active().events, cx.now)
+            && stall.must_spill(cx.buffer.active().events, cx.now)
         {
             self.stall = None;
-            cx.queue.spill_read_ahead();
+            cx.buffer.spill_read_ahead();
             self.expects_spilling = true;
         }
 
@@ -56,7 +56,7 @@ impl QueueSpace {
         if can_publish && !fits_whole_read(cx, size) {
             // A long call keeps the buffer from draining, which says nothing about its aggregates.
             let since = if cx.config.has_long_calls { cx.now + LONG_CALL } else { cx.now };
-            self.stall.get_or_insert(Stall::new(cx.queue.active().events, since));
+            self.stall.get_or_insert(Stall::new(cx.buffer.active().events, since));
         } else {
             self.stall = None;
         }
@@ -76,8 +76,8 @@ impl QueueSpace {
     fn may_read_past_spilled(&self, cx: &Context<'_>) -> bool {
         self.expects_spilling
             && has_free_bytes(cx)
-            && cx.queue.spilled_aggregates() > 0
-            && cx.queue.active().events < cx.quota.event_limit(cx.config.queue_events)
+            && cx.buffer.spilled_aggregates() > 0
+            && cx.buffer.active().events < cx.quota.event_limit(cx.config.queue_events)
     }
 
     /// Learns from how many active events a forward read has added whether the next one will mostly be spilled.
@@ -110,7 +110,7 @@ impl Space {
 }
 
 fn fits_whole_read(cx: &Context<'_>, size: &FetchSize) -> bool {
-    let events = cx.queue.active().events.saturating_sub(cx.long_call().events);
+    let events = cx.buffer.active().events.saturating_sub(cx.long_call().events);
 
     // `size` assumes the full limits. If the process serves many outboxes, this one has only a fraction of them, so
     // each of its events counts that many times.
@@ -119,5 +119,5 @@ fn fits_whole_read(cx: &Context<'_>, size: &FetchSize) -> bool {
 }
 
 fn has_free_bytes(cx: &Context<'_>) -> bool {
-    cx.queue.active().bytes.saturating_sub(cx.long_call().bytes) < cx.quota.byte_limit(cx.config.max_batch_bytes)
+    cx.buffer.active().bytes.saturating_sub(cx.long_call().bytes) < cx.quota.byte_limit(cx.config.max_batch_bytes)
 }

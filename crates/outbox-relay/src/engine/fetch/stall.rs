@@ -1,5 +1,5 @@
-//! Decides how long a queue that is filled by slow aggregates may block reads. Their excess events are then spilled, so
-//! that other aggregates can be read.
+//! Decides how long a buffer that is filled by slow aggregates may block reads. Their excess events are then spilled,
+//! so that other aggregates can be read.
 
 use std::time::Duration;
 
@@ -7,7 +7,7 @@ use tokio::time::Instant;
 
 const LIMIT: Duration = Duration::from_secs(1);
 
-/// A queue that has lost less than a twentieth of its events after this time will not drain within [`LIMIT`].
+/// A buffer that has lost less than a twentieth of its events after this time will not drain within [`LIMIT`].
 const FIRST_LOOK: Duration = Duration::from_millis(200);
 const MIN_PROGRESS_DIVISOR: usize = 20;
 
@@ -15,30 +15,30 @@ const MIN_PROGRESS_DIVISOR: usize = 20;
 #[derive(Debug, Clone, Copy)]
 pub(super) struct Stall {
     since: Instant,
-    /// The number of queued events at the start, until the first look has compared it.
-    queued: Option<usize>,
+    /// The number of buffered events at the start, until the first look has compared it.
+    buffered: Option<usize>,
 }
 
 impl Stall {
-    pub(super) const fn new(queued: usize, since: Instant) -> Self {
-        Self { since, queued: Some(queued) }
+    pub(super) const fn new(buffered: usize, since: Instant) -> Self {
+        Self { since, buffered: Some(buffered) }
     }
 
     pub(super) fn deadline(self) -> Instant {
-        let wait = if self.queued.is_some() { FIRST_LOOK } else { LIMIT };
+        let wait = if self.buffered.is_some() { FIRST_LOOK } else { LIMIT };
         self.since + wait
     }
 
-    /// Whether to stop waiting for the buffer to drain, now that it holds `queued` events.
-    pub(super) fn must_spill(&mut self, queued: usize, now: Instant) -> bool {
+    /// Whether to stop waiting for the buffer to drain, now that it holds `buffered` events.
+    pub(super) fn must_spill(&mut self, buffered: usize, now: Instant) -> bool {
         if now < self.deadline() {
             return false;
         }
 
         // After the first look, the deadline is the limit.
-        let Some(queued_before) = self.queued.take() else { return true };
+        let Some(buffered_before) = self.buffered.take() else { return true };
 
-        let drained = queued_before.saturating_sub(queued);
-        drained < queued_before / MIN_PROGRESS_DIVISOR || now >= self.since + LIMIT
+        let drained = buffered_before.saturating_sub(buffered);
+        drained < buffered_before / MIN_PROGRESS_DIVISOR || now >= self.since + LIMIT
     }
 }

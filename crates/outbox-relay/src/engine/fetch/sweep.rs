@@ -81,10 +81,10 @@ impl Sweep {
 /// Handles an event that the sweep has found, and that is not in memory. Unless the buffer has spilled it, reads have
 /// missed it. Returns whether they have.
 pub(super) fn reload_if_missed(cx: &mut Context<'_>, id: i64, aggregate: AggregateHash) -> bool {
-    if cx.queue.is_spilled(aggregate, id) {
+    if cx.buffer.is_spilled(aggregate, id) {
         return false;
     }
-    cx.queue.reload_missed(aggregate, id);
+    cx.buffer.reload_missed(aggregate, id);
 
     LiveCounters::increment(&cx.reporter.counters.late_full_sweep, 1);
     if cx.reporter.take_log_permit(LogKind::Sweep, cx.now) {

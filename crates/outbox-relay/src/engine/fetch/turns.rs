@@ -45,7 +45,7 @@ impl Turns {
 
     fn next_read(&mut self, cx: &mut Context<'_>, due: DueJobs) -> Option<Job> {
         let may_reload = !self.reloaded_last || !due.forward_read;
-        let reload = if due.reload && may_reload { cx.queue.begin_reload(cx.now) } else { None };
+        let reload = if due.reload && may_reload { cx.buffer.begin_reload(cx.now) } else { None };
         if let Some(reload) = reload {
             self.reloaded_last = true;
             return Some(Job::Read(ReadKind::Reload(reload)));

@@ -4,7 +4,7 @@
 //! |---|---|
 //! | `Lease` | Holds this relay's buckets, and says what the other stages may do |
 //! | `Fetch`, `Refresh` | Read events into the buffer, and notice operators' changes to those that wait |
-//! | `Dispatch` | Publishes queued events, and decides what each outcome means |
+//! | `Dispatch` | Publishes buffered events, and decides what each outcome means |
 //! | `Completion` | Stores the outcomes: settles acknowledged events, and writes failures back |
 //!
 //! The stages share a `Context`, which holds the time, the buffer, the window and the store's backoff.
@@ -251,7 +251,7 @@ impl<'a> Pipeline<'a> {
 
     /// Lets dispatch start health checks and publish calls.
     fn run_dispatch(&mut self, grant: LeaseGrant) {
-        self.cx.queue.update_states(self.cx.now);
+        self.cx.buffer.update_states(self.cx.now);
 
         // A health check during a call that hangs is worthwhile only if another relay could take over.
         let extra_checks =
@@ -284,7 +284,7 @@ impl<'a> Pipeline<'a> {
 
     /// Whether a crash suspect is being published, or waits for its turn.
     fn has_crash_suspect(&self) -> bool {
-        self.dispatch.is_isolating_crash() || self.cx.queue.has_crash_suspect()
+        self.dispatch.is_isolating_crash() || self.cx.buffer.has_crash_suspect()
     }
 
     /// Whether nothing is left for a stopping pipeline to wait for.
@@ -300,7 +300,7 @@ impl<'a> Pipeline<'a> {
         let cx = &self.cx;
         let grace_ends = self.stopping.and_then(Stopping::grace_ends);
 
-        [Some(cx.store_ready_at()), cx.queue.next_due(cx.now), grace_ends]
+        [Some(cx.store_ready_at()), cx.buffer.next_due(cx.now), grace_ends]
             .into_iter()
             .chain(self.refresh.deadlines().map(Some))
             .chain(self.lease.deadlines(cx))
@@ -317,7 +317,7 @@ impl<'a> Pipeline<'a> {
         self.cx.now = now;
 
         // A consumer's handlers may write to the outbox's database. A failover can lose such a write and bring its
-        // event back, which must then be handled before the queued ones. So a failure makes its route read first.
+        // event back, which must then be handled before the buffered ones. So a failure makes its route read first.
         if self.cx.config.reads_after_failure && response.may_indicate_failover() {
             self.fetch.request_failover_check();
         }
@@ -330,7 +330,7 @@ impl<'a> Pipeline<'a> {
         }
 
         self.forward_store_actions();
-        self.cx.queue.update_states(now);
+        self.cx.buffer.update_states(now);
     }
 
     /// Passes a response to its stage, which may find a reason to stop the pipeline.
@@ -468,7 +468,7 @@ impl<'a> Pipeline<'a> {
     /// Helps the pipeline to become [idle](Self::is_idle) soon. Once nothing is left to send, there is no point in
     /// delaying a settle to form a larger batch.
     pub(super) fn hurry_to_idle(&mut self, now: Instant) {
-        self.cx.queue.update_states(now);
+        self.cx.buffer.update_states(now);
 
         if self.has_read_everything() && self.has_sent_everything() {
             self.completion.hurry_next_settle();
@@ -487,10 +487,10 @@ impl<'a> Pipeline<'a> {
         self.fetch.has_read_everything(self.grant())
     }
 
-    /// Whether the queued events, if there are any, all wait for a stored retry or an operator.
+    /// Whether the buffered events, if there are any, all wait for a stored retry or an operator.
     fn has_sent_everything(&self) -> bool {
         // Dispatch isolates (sends alone) a crash suspect, and also an event that may be breaking the connection.
-        !self.dispatch.is_isolating() && !self.dispatch.has_paused_topics() && self.cx.queue.is_idle(self.cx.now)
+        !self.dispatch.is_isolating() && !self.dispatch.has_paused_topics() && self.cx.buffer.is_idle(self.cx.now)
     }
 
     /// Whether the outcome of every sent event has been stored, except for stuck rows.

@@ -39,8 +39,8 @@ pub(super) fn update_gauges(cx: &Context<'_>, rejected_writes: usize) {
     let gauges = &cx.reporter.gauges;
 
     LiveGauges::set(&gauges.in_flight, cx.window.events());
-    // A queued event is stuck if it may wait for long, such as for a retry or a paused topic.
-    LiveGauges::set(&gauges.waiting, cx.queue.stuck().events);
-    LiveGauges::set(&gauges.spilled_aggregates, cx.queue.spilled_aggregates());
+    // A buffered event is stuck if it may wait for long, such as for a retry or a paused topic.
+    LiveGauges::set(&gauges.waiting, cx.buffer.stuck().events);
+    LiveGauges::set(&gauges.spilled_aggregates, cx.buffer.spilled_aggregates());
     LiveGauges::set(&gauges.refused_write_backs, rejected_writes);
 }

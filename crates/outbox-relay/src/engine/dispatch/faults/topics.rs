@@ -33,7 +33,7 @@ const INITIAL_HANDLER_PAUSE: Duration = Duration::from_secs(1);
 const REPORT_AFTER: usize = 5;
 
 /// So many events in a row pause their topic, and so many topics in a row pause the destination. The number is high
-/// because healthy events may be queued behind hundreds of failing ones.
+/// because healthy events may be waiting behind hundreds of failing ones.
 const PAUSE_AFTER: usize = 1_000;
 
 /// After so many successes that were each followed by a repeated refusal, a topic's refusals are not about its load.

@@ -24,9 +24,9 @@ use self::reply::{EndedRequest, Reply};
 use self::slots::Slots;
 use super::faults::Topics;
 use super::hints;
+use crate::engine::buffer::RetryLimits;
 use crate::engine::command::Published;
 use crate::engine::context::Context;
-use crate::engine::queue::RetryLimits;
 use crate::engine::window::InFlight;
 
 /// The limit on concurrent calls to a broker: enough to keep it busy while acknowledgements are in transit. A broker
@@ -134,8 +134,8 @@ impl Calls {
     /// Counts a call that starts now.
     ///
     /// If topics have slots, the call takes one. The batch is all that comes back with the response, so the slot is
-    /// noted in its first event, where [`record_response`](Self::record_response) finds it. If the publisher panics while
-    /// it renders the topic, the call goes without a slot.
+    /// noted in its first event, where [`record_response`](Self::record_response) finds it. If the publisher panics
+    /// while it renders the topic, the call goes without a slot.
     pub(crate) fn record_start(&mut self, publisher: &dyn Publisher, batch: &mut [InFlight], now: Instant) {
         self.offers.record_request_start();
         if let Some(slots) = &mut self.slots
@@ -196,12 +196,12 @@ impl Calls {
         let (Some(slots), Some(topic)) = (&mut self.slots, call.slot_topic) else { return };
 
         let was_stalled = slots.is_stalled(&topic);
-        slots.release(&topic, call.request, cx.queue.has_keys_for_busy_topic(&topic), cx.now);
+        slots.release(&topic, call.request, cx.buffer.has_keys_for_busy_topic(&topic), cx.now);
 
-        // The queue treats a stalled topic as paused. The end of a request ends that pause, unless an error has paused
+        // The buffer treats a stalled topic as paused. The end of a request ends that pause, unless an error has paused
         // the topic too.
         if was_stalled && topics.find_paused(&topic).is_none() {
-            cx.queue.wake_paused(&topic, cx.now);
+            cx.buffer.wake_paused(&topic, cx.now);
         }
         self.offers.offer_released_slot(cx, slots, &topic);
     }

@@ -1,6 +1,6 @@
 //! Wakes the events that wait for a topic's slot.
 //!
-//! If a key's topic has no free slot, the queue moves the key to the back of that topic's wait list. This module
+//! If a key's topic has no free slot, the buffer moves the key to the back of that topic's wait list. This module
 //! *offers* a free slot by waking the first key on the list, which makes the key ready again. The slot is not reserved:
 //! the key takes it only when its request starts.
 
@@ -8,8 +8,8 @@ use std::collections::HashSet;
 use std::sync::Arc;
 
 use super::slots::Slots;
+use crate::engine::buffer::State;
 use crate::engine::context::Context;
-use crate::engine::queue::State;
 
 /// Offers each slot that a handler releases to the keys that wait for it.
 #[derive(Debug, Default)]
@@ -43,7 +43,7 @@ impl SlotOffers {
             }
         }
 
-        cx.queue.wake_one(topic, cx.now);
+        cx.buffer.wake_one(topic, cx.now);
     }
 }
 
@@ -54,10 +54,10 @@ pub(crate) fn offer_free_slots(cx: &mut Context<'_>, slots: &mut Slots) -> bool 
     // `offer_released_slot` may already have woken a key for a handler's free slot, and that key is still ready. If a
     // second key were woken, it would find the slot taken and go to the back of the wait list. So handlers offer
     // nothing here until the ready keys have been taken.
-    let must_postpone = slots.are_for_handlers && cx.queue.has_ready();
+    let must_postpone = slots.are_for_handlers && cx.buffer.has_ready();
 
     let mut can_wake_more = false;
-    for topic in cx.queue.busy_or_slow_topics() {
+    for topic in cx.buffer.busy_or_slow_topics() {
         slots.mark_if_stalled(&topic, cx.now);
 
         if must_postpone && slots.has_free_slot(&topic) {
@@ -75,10 +75,10 @@ pub(crate) fn offer_free_slots(cx: &mut Context<'_>, slots: &mut Slots) -> bool 
 fn wake_keys_of(cx: &mut Context<'_>, slots: &Slots, topic: &Arc<str>) -> usize {
     match slots.wait_reason(topic) {
         // The topic has a free slot.
-        None => cx.queue.wake_one(topic, cx.now),
+        None => cx.buffer.wake_one(topic, cx.now),
         Some(State::TopicBusy(_)) => 0,
         // The topic has begun to hang or has become slow. Wake all keys that expected a slot soon. The next batch finds
         // the new reason for each of them, and moves it to a state in which its events may be dropped from memory.
-        Some(_) => cx.queue.wake_busy(topic, cx.now),
+        Some(_) => cx.buffer.wake_busy(topic, cx.now),
     }
 }

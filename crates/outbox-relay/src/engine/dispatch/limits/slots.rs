@@ -24,7 +24,7 @@ use tokio::time::Instant;
 use super::capacity::{Capacity, Reaction};
 use super::reply::{EndedRequest, Reply};
 use crate::RouteConfig;
-use crate::engine::queue::State;
+use crate::engine::buffer::State;
 
 const INITIAL_SLOTS: usize = 2;
 

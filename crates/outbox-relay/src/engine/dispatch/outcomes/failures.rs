@@ -335,7 +335,7 @@ pub(crate) fn pause_destination(cx: &mut Context<'_>, sender: &mut Sender<'_>, f
 pub(crate) fn resume_topic(cx: &mut Context<'_>, sender: &mut Sender<'_>, topic: &str) {
     let Some(topic) = sender.topics.record_success(topic, cx.now) else { return };
 
-    cx.queue.wake_paused(&topic, cx.now);
+    cx.buffer.wake_paused(&topic, cx.now);
     if cx.reporter.take_log_permit(LogKind::Topics, cx.now) {
         tracing::info!(target: LOG_TARGET, route = cx.config.name, topic = %topic, "topic resumed");
     }

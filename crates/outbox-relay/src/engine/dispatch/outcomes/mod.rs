@@ -58,14 +58,14 @@ fn on_outcomes(
 
     let mut acks = Vec::with_capacity(batch.len());
 
-    // Go from the last event to the first, because a requeued event returns to the front of its aggregate's queue.
+    // Go from the last event to the first, because a requeued event goes before its aggregate's other events.
     for (in_flight, action) in batch.into_iter().zip(actions).rev() {
         match action {
             Action::Ack(receipt) => acks.push((in_flight, receipt)),
             Action::Requeue => sender.requeue(cx, in_flight),
             Action::Defer => {
                 // The publisher could not keep this many events of the aggregate in order, so send fewer next time.
-                cx.queue.lower_max_per_batch(in_flight.event.key);
+                cx.buffer.lower_max_per_batch(in_flight.event.key);
                 sender.requeue(cx, in_flight);
             }
             Action::Fail(error) if lost_acks::is_lost_ack(&error) => {

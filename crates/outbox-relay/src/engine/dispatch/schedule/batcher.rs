@@ -5,12 +5,12 @@
 use outbox_core::CallMode;
 
 use super::groups::Leader;
+use crate::engine::buffer::{BatchLimits, Group};
 use crate::engine::context::Context;
 use crate::engine::dispatch::hints;
 use crate::engine::dispatch::limits::Calls;
 use crate::engine::dispatch::sender::Sender;
 use crate::engine::event::{BoxedEvent, Event};
-use crate::engine::queue::{BatchLimits, Group};
 
 /// The first half of a split batch may always have this many keys. Fewer are not worth an extra call.
 const MIN_SPLIT_BATCH: usize = 8;
@@ -28,7 +28,7 @@ pub(crate) struct Batcher {
 impl Batcher {
     /// Takes the events of the next call from the buffer. The batch is empty if no call can start.
     pub(crate) fn take(&mut self, cx: &mut Context<'_>, sender: &Sender<'_>) -> Vec<BoxedEvent> {
-        let ready_keys = cx.queue.ready_keys();
+        let ready_keys = cx.buffer.ready_keys();
         let limits = self.limits(cx, sender, ready_keys);
         if sender.calls.should_wait_for_full_batch(ready_keys.min(limits.max_events)) {
             return Vec::new();
@@ -36,7 +36,7 @@ impl Batcher {
 
         let batch = take_group(cx, sender, limits).unwrap_or_else(|| {
             let now = cx.now;
-            cx.queue.take(limits, now, |head| sender.wait_reason(head, now), |head| keeps_order(sender, head))
+            cx.buffer.take(limits, now, |head| sender.wait_reason(head, now), |head| keeps_order(sender, head))
         });
 
         if !batch.is_empty() {
@@ -72,7 +72,7 @@ fn take_group(cx: &mut Context<'_>, sender: &Sender<'_>, limits: BatchLimits) ->
 
     let grouping = cx.config.grouping.as_ref()?;
     let max_requests = sender.capabilities.calls.requests()?.total;
-    let first = cx.queue.skip_to_sendable(cx.now, |head| sender.wait_reason(head, now))?;
+    let first = cx.buffer.skip_to_sendable(cx.now, |head| sender.wait_reason(head, now))?;
     let leader = Leader::of(first, sender.publisher, cx.config)?;
 
     if leader.is_for_batch_handler && should_wait_for_window(cx, calls, grouping.size) {
@@ -82,16 +82,16 @@ fn take_group(cx: &mut Context<'_>, sender: &Sender<'_>, limits: BatchLimits) ->
     // A group normally takes only its part of the ready keys, so that the other free requests get work too. It
     // takes as many keys as it can in two cases. A batch handler's call is filled before the next one starts. And
     // keys that already wait for one of the topic's requests to end have no other request that they could join.
-    let takes_all_keys = leader.is_for_batch_handler || cx.queue.keys_waiting_for_request(&leader.topic) > 0;
+    let takes_all_keys = leader.is_for_batch_handler || cx.buffer.keys_waiting_for_request(&leader.topic) > 0;
     let free_requests = max_requests.saturating_sub(calls.in_flight).max(1);
     let limits = BatchLimits {
         max_events: cx.window.free_events().min(grouping.size),
-        max_keys: if takes_all_keys { grouping.size } else { cx.queue.ready_keys().div_ceil(free_requests) },
+        max_keys: if takes_all_keys { grouping.size } else { cx.buffer.ready_keys().div_ceil(free_requests) },
         max_bytes: limits.max_bytes.min(MAX_GROUP_BYTES),
         ..limits
     };
 
-    let events = cx.queue.take_group(
+    let events = cx.buffer.take_group(
         Group { topic: &leader.topic, is_for_batch_handler: leader.is_for_batch_handler },
         limits,
         cx.now,

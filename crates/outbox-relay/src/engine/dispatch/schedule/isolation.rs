@@ -10,7 +10,7 @@
 //! 1. [`CrashIsolation::begin`] stops all other publishing.
 //! 2. [`CrashIsolation::request_lock_if_drained`] waits until nothing is in flight, and asks for a process-wide lock. A
 //!    crash stops all routes, so it can be attributed to an event only if one route tests at a time.
-//! 3. [`CrashIsolation::on_locked`] takes a suspect from the queue, and asks for its crash marker.
+//! 3. [`CrashIsolation::on_locked`] takes a suspect from the buffer, and asks for its crash marker.
 //! 4. [`CrashIsolation::on_marker_written`] sends the suspect.
 //! 5. [`CrashIsolation::on_published`] releases the lock, and lets other events go on.
 //!
@@ -37,7 +37,7 @@ const MARKER_RETRY: Duration = Duration::from_secs(1);
 #[derive(Debug, Default)]
 pub(crate) struct CrashIsolation {
     phase: Phase,
-    /// The suspect to send next, if it was already taken from the queue to see whether its paused topic has recovered.
+    /// The suspect to send next, if it was already taken from the buffer to see whether its paused topic has recovered.
     preselected_suspect: Option<Suspect>,
 }
 
@@ -53,7 +53,7 @@ enum Phase {
     Testing { _lock: OwnedMutexGuard<()>, marker_undo: WriteBack },
 }
 
-/// A suspect that has left the queue.
+/// A suspect that has left the buffer.
 #[derive(Debug)]
 struct Suspect {
     in_flight: InFlight,
@@ -72,12 +72,12 @@ impl CrashIsolation {
         if let Phase::Testing { marker_undo, .. } = &self.phase { Some(marker_undo) } else { None }
     }
 
-    /// Begins to isolate the next suspect in the queue.
+    /// Begins to isolate the next suspect in the buffer.
     pub(crate) fn begin(&mut self) {
         self.phase = Phase::Draining;
     }
 
-    /// Begins to isolate a suspect that has already left the queue as a probe. One publish call then serves both
+    /// Begins to isolate a suspect that has already left the buffer as a probe. One publish call then serves both
     /// purposes.
     pub(crate) fn begin_with_probe(&mut self, in_flight: InFlight, purpose: Purpose) {
         self.preselected_suspect = Some(Suspect { in_flight, purpose });
@@ -103,7 +103,7 @@ impl CrashIsolation {
         grant: LeaseGrant,
         lock: OwnedMutexGuard<()>,
     ) {
-        let suspect = self.preselected_suspect.take().or_else(|| take_from_queue(cx, sender, grant));
+        let suspect = self.preselected_suspect.take().or_else(|| take_from_buffer(cx, sender, grant));
         let Some(Suspect { in_flight, purpose }) = suspect else {
             self.phase = Phase::Inactive;
             return;
@@ -176,14 +176,14 @@ impl CrashIsolation {
 }
 
 /// Takes the next suspect whose topic is not paused, if an event may be sent now.
-fn take_from_queue(cx: &mut Context<'_>, sender: &Sender<'_>, grant: LeaseGrant) -> Option<Suspect> {
+fn take_from_buffer(cx: &mut Context<'_>, sender: &Sender<'_>, grant: LeaseGrant) -> Option<Suspect> {
     if !sender.may_publish(grant) || cx.window.free_events() == 0 {
         return None;
     }
 
     let now = cx.now;
     let skip_if_paused = |event: &Event| sender.paused_topic(event, now);
-    let event = cx.queue.take_crash_suspect(cx.now, skip_if_paused)?;
+    let event = cx.buffer.take_crash_suspect(cx.now, skip_if_paused)?;
 
     // The same event may also be suspected of breaking the connection. Sending it alone then checks that too.
     let purpose = if event.suspicion.is_connection_suspect() { Purpose::ConnectionSuspect } else { Purpose::Ordinary };
@@ -213,11 +213,11 @@ fn record_survival(cx: &mut Context<'_>, sender: &Sender<'_>, survived: &Event) 
         Cleared::Nothing => {}
         Cleared::EventType => {
             tracing::info!(route = cx.config.name, event_type, "crash isolation finished for an event type");
-            cx.queue.exempt_from_suspicion(event_type, cx.now);
+            cx.buffer.exempt_from_suspicion(event_type, cx.now);
         }
         Cleared::All => {
             tracing::info!(route = cx.config.name, "crash isolation finished; resuming normal publishing");
-            cx.queue.set_suspect_buckets(Buckets::NONE, cx.now);
+            cx.buffer.set_suspect_buckets(Buckets::NONE, cx.now);
         }
     }
 }

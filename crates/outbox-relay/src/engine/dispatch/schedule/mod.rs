@@ -107,7 +107,7 @@ impl Scheduler {
             return Round::Blocked;
         }
 
-        if !cx.queue.has_connection_suspect() {
+        if !cx.buffer.has_connection_suspect() {
             self.crash_isolation.begin();
             return Round::Blocked;
         }
@@ -115,7 +115,7 @@ impl Scheduler {
         // While it looks for a suspect, the buffer sets aside those whose topic is paused. That is progress even if it
         // finds no other, because the next round no longer sees them.
         let now = cx.now;
-        if let Some(suspect) = cx.queue.take_connection_suspect(now, |event| sender.paused_topic(event, now)) {
+        if let Some(suspect) = cx.buffer.take_connection_suspect(now, |event| sender.paused_topic(event, now)) {
             sender.send_connection_suspect(cx, grant, suspect);
         }
         Round::Progressed
@@ -129,7 +129,7 @@ impl Scheduler {
             let purpose = Purpose::TopicProbe { kind, topics: vec![topic] };
             sender.topics.probes.begin_call(kind, cx.now);
 
-            if cx.queue.is_crash_suspect(&event) {
+            if cx.buffer.is_crash_suspect(&event) {
                 sender.topics.probes.record_isolation_wait(cx.now);
                 self.crash_isolation.begin_with_probe(cx.window.admit(event), purpose);
             } else {
@@ -149,7 +149,7 @@ impl Scheduler {
         let batch = self.batcher.take(cx, sender);
         if batch.is_empty() {
             // The batcher leaves ready events behind only if too many are in flight.
-            return if cx.queue.has_ready() { Round::Blocked } else { Round::NothingReady };
+            return if cx.buffer.has_ready() { Round::Blocked } else { Round::NothingReady };
         }
 
         self.turns.record_others_sent(batch.len());
@@ -159,14 +159,14 @@ impl Scheduler {
 }
 
 fn has_suspect(cx: &Context<'_>) -> bool {
-    cx.queue.has_connection_suspect() || cx.queue.has_crash_suspect()
+    cx.buffer.has_connection_suspect() || cx.buffer.has_crash_suspect()
 }
 
 /// Whether the buffer has suspects to send, and other events beside them.
 fn waiting_events(cx: &Context<'_>) -> Waiting {
     if !has_suspect(cx) {
         Waiting::NoSuspects
-    } else if cx.queue.has_ready() {
+    } else if cx.buffer.has_ready() {
         Waiting::SuspectsAndOthers
     } else {
         Waiting::OnlySuspects

@@ -35,14 +35,14 @@ impl Probes {
         let mut probes = Self::default();
         while probes.batch.len() < max_events && probes.lone.is_none() {
             let Some(topic) = sender.topics.begin_probe(kind, cx.now) else { break };
-            let Some(event) = cx.queue.take_for_probe(&topic) else {
+            let Some(event) = cx.buffer.take_for_probe(&topic) else {
                 sender.topics.end_pause(&topic);
-                cx.queue.wake_paused(&topic, cx.now);
+                cx.buffer.wake_paused(&topic, cx.now);
                 continue;
             };
 
             let needs_own_call =
-                cx.queue.is_crash_suspect(&event) || !event.suspicion.allows_batching() || event.bytes > free_bytes;
+                cx.buffer.is_crash_suspect(&event) || !event.suspicion.allows_batching() || event.bytes > free_bytes;
             if needs_own_call {
                 probes.lone = Some(LoneProbe { topic, event });
             } else {
@@ -62,7 +62,7 @@ impl Probes {
             while let Some(last) = probes.batch.last()
                 && probes.batch.len() < max_events
                 && let Some(event) = cx
-                    .queue
+                    .buffer
                     .take_more_for_probe(topic, last.key, |event| event.bytes <= free_bytes && leader.accepts(event))
             {
                 free_bytes -= event.bytes;

@@ -167,7 +167,7 @@ impl ReloadPlan {
 /// The progress of an aggregate's reload.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum State {
-    /// The spilled events are not needed until the aggregate's queued events have drained.
+    /// The spilled events are not needed until the aggregate's buffered events have drained.
     Idle,
     /// A reload has been requested and has not started.
     Requested,

@@ -78,7 +78,7 @@ pub(super) enum Step {
 }
 
 pub(super) struct Model {
-    pub(super) queue: Queue,
+    pub(super) buffer: Buffer,
     ordering: Ordering,
     several: bool,
     budget: usize,
@@ -122,7 +122,7 @@ impl Model {
         (config.ordering, config.queue_events, config.batch_size) = (ordering, budget, batch);
         config.max_batch_bytes = 64 * 1024;
         Self {
-            queue: Queue::new(&config, Instant::now()),
+            buffer: Buffer::new(&config, Instant::now()),
             ordering,
             several,
             budget,
@@ -152,15 +152,15 @@ impl Model {
         if self.reading.is_some() {
             return;
         }
-        let request = if reload { self.queue.begin_reload(self.now) } else { None };
+        let request = if reload { self.buffer.begin_reload(self.now) } else { None };
         if reload && request.is_none() {
             return;
         }
-        for id in self.queue.take_newly_spilled() {
+        for id in self.buffer.take_newly_spilled() {
             assert!(self.known.remove(&id), "{id} was dropped without having been read");
             self.dropped.insert(id);
         }
-        let unwanted = self.queue.unwanted();
+        let unwanted = self.buffer.unwanted();
         let is_unwanted = |id: i64, row: &Row| id > unwanted.above && unwanted.keys.contains(&row.key);
         let wanted = |id: i64, row: &Row| match &request {
             Some(request) => request.aggregates.contains(&row.key) && id > request.after && id <= request.through,
@@ -192,7 +192,7 @@ impl Model {
             None => {}
             Some((None, _, _)) if lost => {}
             Some((Some(request), _, _)) if lost => {
-                self.queue.abort_reload(&request);
+                self.buffer.abort_reload(&request);
             }
             Some((request, events, covered)) => {
                 for event in &events {
@@ -200,9 +200,9 @@ impl Model {
                     self.dropped.remove(&event.envelope.id);
                 }
                 match request {
-                    Some(request) => self.queue.end_reload(&request, covered, events, None, self.now),
+                    Some(request) => self.buffer.end_reload(&request, covered, events, None, self.now),
                     None => {
-                        self.queue.add_new_events(events, &self.passed, None, self.now);
+                        self.buffer.add_new_events(events, &self.passed, None, self.now);
                         self.dropped.extend(self.passed.drain(..).map(|(_, id)| id));
                     }
                 }
@@ -215,7 +215,7 @@ impl Model {
         let room =
             BatchLimits { max_events: events, max_keys: usize::MAX, max_bytes: bytes, first_may_exceed_bytes: idle };
         let paused = |head: &Event| Some(topic(head.aggregate)).filter(|t| self.paused.contains(t)).map(name);
-        let batch = self.queue.take(room, self.now, |head| paused(head).map(State::TopicPaused), |_| self.several);
+        let batch = self.buffer.take(room, self.now, |head| paused(head).map(State::TopicPaused), |_| self.several);
         let load: usize = batch.iter().map(|pending| pending.bytes).sum();
         assert!(batch.len() <= events && (load <= bytes || (idle && batch.len() == 1)));
         self.hand_over(batch);
@@ -273,16 +273,16 @@ impl Model {
             match answer {
                 Answer::Confirm | Answer::Dead => {
                     self.rows.remove(&id);
-                    self.queue.finish(&pending);
+                    self.buffer.finish(&pending);
                     if answer == Answer::Confirm && self.paused.remove(&topic(aggregate)) {
-                        self.queue.wake_paused(&name(topic(aggregate)), self.now);
+                        self.buffer.wake_paused(&name(topic(aggregate)), self.now);
                     }
                     continue;
                 }
                 Answer::GiveBack => {}
                 Answer::Retry(delay) | Answer::Block(delay) => {
                     let due = self.now + Duration::from_millis(delay);
-                    self.queue.record_failure(pending.key);
+                    self.buffer.record_failure(pending.key);
                     pending.retry = Some(Retry { due, earliest: due });
                     pending.is_blocked |= matches!(answer, Answer::Block(_));
 
@@ -293,20 +293,20 @@ impl Model {
                 Answer::Park => drop(self.paused.insert(topic(aggregate))),
                 Answer::Cut => pending.suspicion.record_lost_ack(),
             }
-            self.queue.put_back(pending);
+            self.buffer.put_back(pending);
         }
-        self.queue.update_states(self.now);
+        self.buffer.update_states(self.now);
     }
 
     fn unpause(&mut self, topic: usize) {
         self.paused.remove(&topic);
-        self.queue.wake_paused(&name(topic), self.now);
+        self.buffer.wake_paused(&name(topic), self.now);
     }
 
     fn waiting(&self) -> Vec<Waiting> {
-        let mut waiting = self.queue.waiting_after(None, usize::MAX);
-        waiting.retain(|event| self.queue.retries.get(event.key).is_some_and(|entry| entry.phase == Phase::Waiting));
-        waiting.extend(self.queue.waiting_for_topics());
+        let mut waiting = self.buffer.waiting_after(None, usize::MAX);
+        waiting.retain(|event| self.buffer.retries.get(event.key).is_some_and(|entry| entry.phase == Phase::Waiting));
+        waiting.extend(self.buffer.waiting_for_topics());
         waiting
     }
 
@@ -320,9 +320,9 @@ impl Model {
                     RetryState::Waiting(retrying(*blocked, due_in))
                 }
             };
-            if let Refreshed::Deleted(gone) = self.queue.apply_stored_state(&asked, state, self.now) {
-                self.queue.finish(&gone);
-                self.queue.update_states(self.now);
+            if let Refreshed::Deleted(gone) = self.buffer.apply_stored_state(&asked, state, self.now) {
+                self.buffer.finish(&gone);
+                self.buffer.update_states(self.now);
             }
         }
     }
@@ -346,12 +346,12 @@ impl Model {
             Step::Take { events, kib } => self.take(*events, *kib * 1024),
             Step::TakeSuspect => {
                 let paused = |head: &Event| Some(topic(head.aggregate)).filter(|t| self.paused.contains(t)).map(name);
-                let suspect = self.queue.take_connection_suspect(self.now, paused);
+                let suspect = self.buffer.take_connection_suspect(self.now, paused);
                 self.hand_over(suspect.into_iter().collect());
             }
             Step::TakeParked(topic) => {
                 if self.paused.contains(topic) {
-                    match self.queue.take_for_probe(&name(*topic)) {
+                    match self.buffer.take_for_probe(&name(*topic)) {
                         Some(head) => self.hand_over(vec![head]),
                         None => self.unpause(*topic),
                     }
@@ -361,13 +361,13 @@ impl Model {
             Step::Hold(batch) => {
                 let keys = self.out.get(batch % self.out.len().max(1)).into_iter().flatten();
                 for key in keys.map(|pending| pending.key) {
-                    self.queue.spill_until_written_back(key);
-                    assert!(self.queue.keys.head(key).is_none(), "a held key keeps no events in memory");
+                    self.buffer.spill_until_written_back(key);
+                    assert!(self.buffer.keys.head(key).is_none(), "a held key keeps no events in memory");
                 }
             }
             Step::Advance(millis) => {
                 self.now += MILLI * u32::try_from(*millis).unwrap();
-                self.queue.update_states(self.now);
+                self.buffer.update_states(self.now);
             }
             Step::Unpause(topic) => self.unpause(*topic),
             Step::Refresh => self.refresh(),
@@ -394,16 +394,16 @@ impl Model {
 
     fn check(&self) {
         let load = |stuck: bool| {
-            let keys = self.queue.keys.iter().map(|(_, key)| key).filter(|key| key.state.is_stuck() == stuck);
+            let keys = self.buffer.keys.iter().map(|(_, key)| key).filter(|key| key.state.is_stuck() == stuck);
             keys.fold(Load::default(), |load, key| {
                 assert_eq!(key.bytes, key.events.iter().map(|pending| pending.bytes).sum::<usize>());
                 assert!(key.events.iter().is_sorted_by_key(|event| event.id()));
                 Load { events: load.events + key.events.len(), bytes: load.bytes + key.bytes }
             })
         };
-        assert_eq!((self.queue.active(), self.queue.stuck()), (load(false), load(true)));
+        assert_eq!((self.buffer.active(), self.buffer.stuck()), (load(false), load(true)));
         let waiting = self
-            .queue
+            .buffer
             .keys
             .iter()
             .map(|(_, key)| key)
@@ -415,10 +415,10 @@ impl Model {
             "{waiting} wait, the budget is {}",
             self.budget
         );
-        let out: usize = self.queue.keys.iter().map(|(_, key)| key).map(|key| key.in_flight).sum();
+        let out: usize = self.buffer.keys.iter().map(|(_, key)| key).map(|key| key.in_flight).sum();
         assert_eq!(out, self.out.iter().map(Vec::len).sum::<usize>());
         let blocked = self.rows.values().filter(|row| row.blocked).count();
-        assert!(self.queue.blocked_events() >= blocked, "the gauge misses some of {blocked} blocked events");
+        assert!(self.buffer.blocked_events() >= blocked, "the gauge misses some of {blocked} blocked events");
     }
 
     /// Runs without faults until the table is empty, and asserts that nothing is left in the buffer.
@@ -442,13 +442,13 @@ impl Model {
                 self.step(&Step::Read { reload, most: 50 });
                 self.step(&Step::EndRead { lost: false });
             }
-            if self.out.is_empty() && self.queue.next_due(self.now).is_some() && !self.queue.wants_reload() {
+            if self.out.is_empty() && self.buffer.next_due(self.now).is_some() && !self.buffer.wants_reload() {
                 self.step(&Step::Advance(1_000));
             }
         }
-        assert_eq!((self.queue.active(), self.queue.stuck()), (Load::default(), Load::default()));
-        assert!(self.queue.keys.iter().next().is_none(), "all keys are removed");
+        assert_eq!((self.buffer.active(), self.buffer.stuck()), (Load::default(), Load::default()));
+        assert!(self.buffer.keys.iter().next().is_none(), "all keys are removed");
         self.refresh();
-        assert_eq!(self.queue.waiting_count(), 0);
+        assert_eq!(self.buffer.waiting_count(), 0);
     }
 }

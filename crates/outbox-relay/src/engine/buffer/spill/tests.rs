@@ -148,7 +148,7 @@ fn delayed_aggregate_is_not_reloaded_before_its_deadline() {
 }
 
 #[test]
-fn aggregate_published_in_ordered_batches_may_queue_five_batches_up_to_a_limit() {
+fn aggregate_published_in_ordered_batches_may_buffer_five_batches_up_to_a_limit() {
     let mut spill = SpillTracker::new(Ordering::Aggregate, 1_000, 4_000);
     spill.add(1, 1);
     spill.add(1, 1_000_000);

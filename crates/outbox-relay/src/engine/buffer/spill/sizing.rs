@@ -5,10 +5,10 @@
 
 /// The base limit on one aggregate's events in memory; one with a backlog may get more. Enough to keep an aggregate
 /// busy between two reads, and few enough for a thousand busy aggregates to fit.
-pub(in crate::engine::queue) const BASE_EVENT_LIMIT: usize = 64;
+pub(in crate::engine::buffer) const BASE_EVENT_LIMIT: usize = 64;
 
-/// An aggregate that is published in ordered batches may queue the events of this many batches.
-const QUEUED_BATCHES: usize = 5;
+/// An aggregate that is published in ordered batches may buffer the events of this many batches.
+const BUFFERED_BATCHES: usize = 5;
 
 /// Such an aggregate is reloaded when it has events left for this many batches, which keep the publisher busy during
 /// the read.
@@ -21,7 +21,7 @@ const MAX_COUNTED_RELOADS: u32 = 16;
 #[derive(Debug, Clone, Copy)]
 pub(super) struct Sizing {
     pub(super) batch_size: usize,
-    /// How many events may be queued by all aggregates that are published in ordered batches.
+    /// How many events may be buffered by all aggregates that are published in ordered batches.
     pub(super) ordered_batch_budget: usize,
 }
 
@@ -30,7 +30,7 @@ impl Sizing {
     pub(super) fn event_limit(self, demand: Demand, aggregates: usize) -> usize {
         // An aggregate with ordered batches drains several of them in a few round trips, so it delays reads of other
         // aggregates only briefly.
-        let several_batches = demand.events_of(QUEUED_BATCHES).min(self.ordered_batch_budget / aggregates);
+        let several_batches = demand.events_of(BUFFERED_BATCHES).min(self.ordered_batch_budget / aggregates);
         let max = self.part_of_batch(aggregates).max(several_batches);
 
         // The limit starts low and doubles with each reload, because the aggregate may soon have to wait again. It
@@ -39,7 +39,7 @@ impl Sizing {
         grown.min(max).max(demand.handler_batch_size.unwrap_or(0))
     }
 
-    /// How many queued events an aggregate should have left when its reload starts. Zero without ordered batches.
+    /// How many buffered events an aggregate should have left when its reload starts. Zero without ordered batches.
     pub(super) fn reload_threshold(self, demand: Demand, aggregates: usize) -> usize {
         demand.events_of(RELOAD_AT_BATCHES).min(self.event_limit(demand, aggregates) / 2)
     }

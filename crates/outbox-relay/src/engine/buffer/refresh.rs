@@ -41,7 +41,7 @@ impl Waiting {
 pub(in crate::engine) enum Refreshed {
     Done,
     /// An operator has deleted the event's row. The event now counts as in flight. The caller must remove its leftover
-    /// retry row, and then pass it to `Queue::finish`.
+    /// retry row, and then pass it to `Buffer::finish`.
     Deleted(BoxedEvent),
 }
 
@@ -81,7 +81,9 @@ pub(super) fn apply(scheduler: &mut Scheduler<'_>, waiting: &Waiting, stored: Re
     let is_unblocked = entry.is_blocked && !is_blocked;
     if entry.phase != Phase::Waiting {
         // A released event is about to be sent, unless its topic is paused.
-        if is_unblocked && scheduler.keys.get(key).is_some_and(|queued| matches!(queued.state, State::TopicPaused(_))) {
+        if is_unblocked
+            && scheduler.keys.get(key).is_some_and(|buffered| matches!(buffered.state, State::TopicPaused(_)))
+        {
             scheduler.retries.expedite(key);
             scheduler.read_again(key);
         }
@@ -96,7 +98,7 @@ pub(super) fn apply(scheduler: &mut Scheduler<'_>, waiting: &Waiting, stored: Re
 }
 
 fn remove_deleted(scheduler: &mut Scheduler<'_>, key: Key, id: i64) -> Refreshed {
-    let Some(queued) = scheduler.keys.get(key) else {
+    let Some(buffered) = scheduler.keys.get(key) else {
         // The key is evicted. Its reload brings the events that are left.
         if scheduler.retries.get(key).is_some_and(|entry| entry.id() == id) {
             scheduler.read_again(key);
@@ -105,8 +107,8 @@ fn remove_deleted(scheduler: &mut Scheduler<'_>, key: Key, id: i64) -> Refreshed
         return Refreshed::Done;
     };
 
-    let is_held_back = matches!(queued.state, State::Failed | State::TopicPaused(_));
-    if !is_held_back || queued.events.first().is_none_or(|head| head.id() != id) {
+    let is_held_back = matches!(buffered.state, State::Failed | State::TopicPaused(_));
+    if !is_held_back || buffered.events.first().is_none_or(|head| head.id() != id) {
         return Refreshed::Done;
     }
 

@@ -307,7 +307,7 @@ impl SpillTracker {
         }
     }
 
-    /// The aggregate needs a reload once it is down to this many queued events, which last for the time of the read.
+    /// The aggregate needs a reload once it is down to this many buffered events, which last for the time of the read.
     pub(super) fn reload_threshold(&self, aggregate: AggregateHash) -> usize {
         match self.aggregates.get(&aggregate) {
             Some(entry) => self.sizing.reload_threshold(entry.demand, self.aggregates.len()),

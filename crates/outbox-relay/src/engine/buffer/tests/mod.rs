@@ -49,14 +49,14 @@ proptest! {
     #![proptest_config(ProptestConfig { cases: workload(15, 40, 100), ..ProptestConfig::default() })]
 
     #[test]
-    fn ordered_queue_preserves_order_and_loses_nothing(steps in steps(), several: bool, budget in 1_usize..40, batch in 1_usize..200) {
+    fn ordered_buffer_preserves_order_and_loses_nothing(steps in steps(), several: bool, budget in 1_usize..40, batch in 1_usize..200) {
         let mut model = Model::new(Ordering::Aggregate, several, budget, batch);
         steps.iter().for_each(|step| model.step(step));
         model.drain();
     }
 
     #[test]
-    fn unordered_queue_loses_nothing(steps in steps(), budget in 1_usize..40, batch in 1_usize..200) {
+    fn unordered_buffer_loses_nothing(steps in steps(), budget in 1_usize..40, batch in 1_usize..200) {
         let mut model = Model::new(Ordering::None, false, budget, batch);
         steps.iter().for_each(|step| model.step(step));
         model.drain();
@@ -74,10 +74,10 @@ fn delayed_aggregate_does_not_delay_other_aggregates() {
     model.step(&Step::Insert { key: 2, count: 1, delay: None });
     model.step(&Step::Read { reload: false, most: 1_000 });
     model.step(&Step::EndRead { lost: false });
-    assert!(model.queue.stuck().events <= 10 && model.queue.spilled_aggregates() == 1);
+    assert!(model.buffer.stuck().events <= 10 && model.buffer.spilled_aggregates() == 1);
     model.step(&Step::Take { events: 100, kib: 64 });
     assert_eq!(model.out.iter().flatten().map(|event| event.id()).collect::<Vec<_>>(), [101]);
-    assert!(!model.queue.wants_reload(), "events behind a retry cause no repeated refills");
+    assert!(!model.buffer.wants_reload(), "events behind a retry cause no repeated refills");
     model.drain();
 }
 
@@ -85,14 +85,14 @@ fn delayed_aggregate_does_not_delay_other_aggregates() {
 fn lagging_aggregate_is_not_spilled_while_batches_hold_several_of_its_events() {
     for (several, spilled_keys) in [(true, 0), (false, 1)] {
         let mut model = Model::new(Ordering::Aggregate, several, 10_000, 1_000);
-        model.queue.memory.limits.max_key_bytes = 1024 * 1024;
+        model.buffer.memory.limits.max_key_bytes = 1024 * 1024;
         for count in [10, 500] {
             model.step(&Step::Insert { key: 1, count, delay: None });
             model.step(&Step::Read { reload: false, most: 1_000 });
             model.step(&Step::EndRead { lost: false });
             model.step(&Step::Take { events: 5, kib: 1024 });
         }
-        assert_eq!(model.queue.spilled_aggregates(), spilled_keys);
+        assert_eq!(model.buffer.spilled_aggregates(), spilled_keys);
         model.drain();
     }
 }
@@ -116,7 +116,7 @@ fn order_is_kept_when_events_commit_late_while_their_spilled_aggregate_is_reload
         }
     };
     read(&mut model, false, 1_000);
-    assert_eq!(model.queue.unwanted().keys, [1, 2]);
+    assert_eq!(model.buffer.unwanted().keys, [1, 2]);
     model.step(&Step::Late { key: 1 });
     model.step(&Step::Insert { key: 2, count: 40, delay: None });
     model.step(&Step::Late { key: 1 });
@@ -135,7 +135,7 @@ fn order_is_kept_when_events_commit_late_while_their_spilled_aggregate_is_reload
 
 /// More events are delayed than fit in memory, and most have distant due times.
 #[test]
-fn unordered_queue_finds_a_due_event_behind_many_delayed_ones() {
+fn unordered_buffer_finds_a_due_event_behind_many_delayed_ones() {
     let mut model = Model::new(Ordering::None, false, 20, 100);
     for (count, delay) in [(249, 1_000_000_000), (1, 1_000), (50, 1_000_000_000)] {
         model.step(&Step::Insert { key: 1, count, delay: Some(delay) });
@@ -149,12 +149,12 @@ fn unordered_queue_finds_a_due_event_behind_many_delayed_ones() {
         model.step(&Step::Take { events: 100, kib: 64 });
     }
     assert_eq!(model.out.iter().flatten().map(|event| event.id()).collect::<Vec<_>>(), [250]);
-    assert!(!model.queue.wants_reload(), "delayed events cause no repeated refills");
+    assert!(!model.buffer.wants_reload(), "delayed events cause no repeated refills");
 }
 
 /// An aggregate with a deep backlog of large events sends them one at a time.
 #[test]
-fn aggregate_with_large_events_leaves_queue_space_for_other_aggregates() {
+fn aggregate_with_large_events_leaves_buffer_space_for_other_aggregates() {
     let mut model = Model::new(Ordering::Aggregate, false, 1_000, 1_000);
     model.step(&Step::Insert { key: 1, count: workload(1_200, 1_500, 3_000), delay: None });
     model.step(&Step::Read { reload: false, most: 3_000 });
@@ -164,7 +164,7 @@ fn aggregate_with_large_events_leaves_queue_space_for_other_aggregates() {
         model.step(&Step::Answer { batch: 0, answers: vec![Answer::Confirm] });
         model.step(&Step::Read { reload: true, most: 1_000 });
         model.step(&Step::EndRead { lost: false });
-        assert!(model.queue.active().bytes < 32 * 1024, "{:?}", model.queue.active());
+        assert!(model.buffer.active().bytes < 32 * 1024, "{:?}", model.buffer.active());
     }
     model.drain();
 }
@@ -175,11 +175,11 @@ fn retry_state_read_before_the_latest_failure_does_not_cancel_the_new_retry_dela
     model.step(&Step::Insert { key: 1, count: 1, delay: Some(20) });
     model.step(&Step::Read { reload: false, most: 1 });
     model.step(&Step::EndRead { lost: false });
-    let asked = model.queue.waiting_after(None, 10);
+    let asked = model.buffer.waiting_after(None, 10);
     model.step(&Step::Advance(20));
     model.step(&Step::Take { events: 1, kib: 64 });
     model.step(&Step::Answer { batch: 0, answers: vec![Answer::Retry(1_000)] });
-    assert!(matches!(model.queue.apply_stored_state(&asked[0], RetryState::Clear, model.now), Refreshed::Done));
+    assert!(matches!(model.buffer.apply_stored_state(&asked[0], RetryState::Clear, model.now), Refreshed::Done));
     model.step(&Step::Take { events: 1, kib: 64 });
     assert!(model.out.is_empty(), "the newer delay still applies");
     model.drain();
@@ -196,7 +196,7 @@ fn unblocked_event_is_read_again_because_the_operator_may_have_corrected_it() {
         model.step(&Step::Answer { batch: 0, answers: vec![Answer::Block(60_000)] });
 
         model.step(&Step::Unblock(0));
-        assert!(!model.queue.has_ready() && model.queue.wants_reload());
+        assert!(!model.buffer.has_ready() && model.buffer.wants_reload());
         model.drain();
     }
 }
@@ -204,9 +204,9 @@ fn unblocked_event_is_read_again_because_the_operator_may_have_corrected_it() {
 #[test]
 fn event_with_a_recorded_crash_is_tested_after_the_other_suspects() {
     let started = Instant::now();
-    let mut queue = Queue::new(&RouteConfig::new("test"), started);
+    let mut buffer = Buffer::new(&RouteConfig::new("test"), started);
     let now = started + std::time::Duration::from_secs(60);
-    queue.set_suspect_buckets(Buckets::ALL, now);
+    buffer.set_suspect_buckets(Buckets::ALL, now);
 
     let crashed = Retrying {
         attempts: 0,
@@ -215,9 +215,9 @@ fn event_with_a_recorded_crash_is_tested_after_the_other_suspects() {
         due_in: std::time::Duration::ZERO,
         wait: outbox_core::RetryWait::Delay,
     };
-    queue.add_new_events(vec![claimed(1, 1, Some(crashed), 10), claimed(2, 2, None, 10)], &[], None, now);
-    queue.update_states(now);
+    buffer.add_new_events(vec![claimed(1, 1, Some(crashed), 10), claimed(2, 2, None, 10)], &[], None, now);
+    buffer.update_states(now);
 
-    let tested = std::iter::from_fn(|| queue.take_crash_suspect(now, |_| None));
+    let tested = std::iter::from_fn(|| buffer.take_crash_suspect(now, |_| None));
     assert_eq!(tested.map(|event| event.id()).collect::<Vec<_>>(), [2, 1]);
 }

@@ -14,7 +14,8 @@ use crate::engine::event::{Event, Key};
 
 type List = VecDeque<Key>;
 
-/// The lists of all states. A state that names a topic has one list per topic. `New`, `InFlight` and `Failed` have none.
+/// The lists of all states. A state that names a topic has one per topic. `New`, `InFlight` and `Failed` have
+/// none.
 #[derive(Debug, Default)]
 pub(super) struct StateLists {
     ready: List,
@@ -163,8 +164,8 @@ impl StateLists {
     }
 }
 
-/// The keys that wait for a paused topic. The topic may refuse only some aggregates, so its probe is the newest head that
-/// has never failed. Without any, the others take turns.
+/// The keys that wait for a paused topic. The topic may refuse only some aggregates, so its probe is the newest head
+/// that has never failed. Without any, the others take turns.
 #[derive(Debug, Default)]
 struct PausedList {
     /// By the row ID of the head.

@@ -42,15 +42,15 @@ pub(super) fn take(
     while !batch.is_full() {
         let Some(key) = search.pop_next_key(scheduler, &wait_reason) else { break };
         // A key has no events left if they are being released to another relay.
-        let Some(queued) = scheduler.keys.queued_events(key) else { continue };
+        let Some(buffered) = scheduler.keys.buffered_events(key) else { continue };
 
-        if !batch.has_space_for_head(queued.head) {
+        if !batch.has_space_for_head(buffered.head) {
             search.skip(key);
             break;
         }
 
-        if batch.is_empty() || may_join_first_event(queued.head) {
-            let run = batch.longest_run(queued, events_per_key, may_join_first_event);
+        if batch.is_empty() || may_join_first_event(buffered.head) {
+            let run = batch.longest_run(buffered, events_per_key, may_join_first_event);
             batch.add(scheduler, run);
             search.record_join();
         } else {

@@ -1,6 +1,6 @@
 //! Drops a key's later events from memory if it has too many, and has them read again before it runs out.
 //!
-//! Queued events are kept by key, and spilled ones by aggregate. The two differ only on an unordered route.
+//! Buffered events are kept by key, and spilled ones by aggregate. The two differ only on an unordered route.
 //!
 //! An aggregate with spilled events has its own limit on events in memory, which the [`SpillTracker`] keeps. That limit
 //! starts at [`BASE_EVENT_LIMIT`], and grows while the aggregate uses up its events quickly.
@@ -16,7 +16,7 @@ use crate::{Ordering, RouteConfig};
 /// The buffer's memory limits, and what is remembered of the events that did not fit.
 #[derive(Debug)]
 pub(super) struct Memory {
-    /// Decides whether a key may queue another event, and whether it is running out of them.
+    /// Decides whether a key may buffer another event, and whether it is running out of them.
     pub(super) limits: Limits,
     /// The IDs of each aggregate's spilled events, and the reloads that are planned for them.
     pub(super) spilled: SpillTracker,
@@ -45,7 +45,7 @@ impl Memory {
         self.spilled.add(aggregate, id);
     }
 
-    /// Spills all queued events of a key.
+    /// Spills all buffered events of a key.
     pub(super) fn spill_all(&mut self, keys: &mut Keys, key: Key) {
         self.spill_all_but(keys, key, 0);
     }
@@ -95,7 +95,7 @@ impl Memory {
         }
     }
 
-    /// Requests a reload if the key has spilled events and is running out of queued ones.
+    /// Requests a reload if the key has spilled events and is running out of buffered ones.
     pub(super) fn reload_if_low(&mut self, keys: &Keys, key: Key) {
         // The fast path: usually no aggregate has spilled events.
         if self.spilled.aggregate_count() == 0 {

@@ -30,7 +30,7 @@ const MAX_SPILLED_FOR_READ_AHEAD: usize = 32;
 /// One key may hold `max_batch_bytes` divided by this.
 const KEY_BYTES_DIVISOR: usize = 4;
 
-/// The limits of one queue.
+/// The limits of one buffer.
 #[derive(Debug)]
 pub(super) struct Limits {
     /// The limit for the events of all stuck keys.
@@ -93,14 +93,14 @@ impl Limits {
     /// How many events an aggregate's key may hold after a reload that asked for `requested` of them.
     ///
     /// The usual limit follows the size of the key's last batch, so it may have shrunk during the read. The key may
-    /// still queue what was requested. Otherwise those events would be spilled at once, and read twice.
+    /// still buffer what was requested. Otherwise those events would be spilled at once, and read twice.
     pub(super) fn for_reload(keys: &Keys, spill: &SpillTracker, aggregate: AggregateHash, requested: usize) -> usize {
         // On an unordered route this finds no key, but there each key holds only one event in any case.
-        let queued = keys.get(Key::of_aggregate(aggregate)).map_or(0, |entry| entry.events.len());
-        spill.event_limit(aggregate).max(queued + requested)
+        let buffered = keys.get(Key::of_aggregate(aggregate)).map_or(0, |entry| entry.events.len());
+        spill.event_limit(aggregate).max(buffered + requested)
     }
 
-    /// Whether the key may queue another event, by the table above. `read_limit` is the limit for this kind of read.
+    /// Whether the key may buffer another event, by the table above. `read_limit` is the limit for this kind of read.
     pub(super) fn allows_another(&self, keys: &Keys, spill: &SpillTracker, key: Key, read_limit: usize) -> bool {
         let Some(entry) = keys.get(key) else { return true };
         let is_stuck = entry.state.is_stuck();
@@ -119,7 +119,7 @@ impl Limits {
         entry.bytes >= self.max_key_bytes / spill.aggregate_count().max(1)
     }
 
-    /// Whether the key has so few events queued that its spilled ones should be reloaded now.
+    /// Whether the key has so few events buffered that its spilled ones should be reloaded now.
     pub(super) fn is_running_low(&self, entry: &KeyEntry, spill: &SpillTracker) -> bool {
         let can_publish = !entry.state.is_stuck() && !entry.awaits_write_back;
         if can_publish && self.lacks_part_of_long_call(entry, spill) {
@@ -129,18 +129,18 @@ impl Limits {
             return false;
         }
 
-        let queued = entry.events.len();
+        let buffered = entry.events.len();
         if self.has_used_part_of_bytes(entry, spill) {
-            return queued <= low_watermark(BASE_EVENT_LIMIT);
+            return buffered <= low_watermark(BASE_EVENT_LIMIT);
         }
 
-        let is_low = queued <= low_watermark(spill.event_limit(entry.aggregate));
-        let lasts_only_for_the_read = queued <= spill.reload_threshold(entry.aggregate);
-        let cannot_fill_batch_handler = spill.handler_batch_size(entry.aggregate).is_some_and(|size| queued < size);
+        let is_low = buffered <= low_watermark(spill.event_limit(entry.aggregate));
+        let lasts_only_for_the_read = buffered <= spill.reload_threshold(entry.aggregate);
+        let cannot_fill_batch_handler = spill.handler_batch_size(entry.aggregate).is_some_and(|size| buffered < size);
         is_low || lasts_only_for_the_read || cannot_fill_batch_handler
     }
 
-    /// Whether the key has yet to queue its part of the next long call, which the spilled aggregates divide equally.
+    /// Whether the key has yet to buffer its part of the next long call, which the spilled aggregates divide equally.
     fn lacks_part_of_long_call(&self, entry: &KeyEntry, spill: &SpillTracker) -> bool {
         entry.events.len() < self.long_call.events / spill.aggregate_count().max(1)
             && spill.has_ordered_batches(entry.aggregate)

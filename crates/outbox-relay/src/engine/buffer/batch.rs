@@ -6,7 +6,7 @@
 //! A key may have more events than fit in memory. What a batch takes is therefore reported to the buffer's `Memory`,
 //! which reloads the next events in time.
 
-use super::keys::QueuedEvents;
+use super::keys::BufferedEvents;
 use super::scheduler::Scheduler;
 use super::state::State;
 use crate::engine::event::{AggregateHash, BoxedEvent, Event, Key};
@@ -30,8 +30,8 @@ pub(super) fn take(
     while !batch.is_full() {
         let Some(key) = scheduler.pop_sendable(&State::Ready, &wait_reason) else { break };
         // A key has no events left if they are being released to another relay.
-        let Some(queued) = scheduler.keys.queued_events(key) else { continue };
-        let head = queued.head;
+        let Some(buffered) = scheduler.keys.buffered_events(key) else { continue };
+        let head = buffered.head;
 
         // An event that may have made the publisher panic gets a batch of its own.
         let needs_own_batch = head.suspicion.has_panicked();
@@ -49,9 +49,9 @@ pub(super) fn take(
         // The successors of a row with a defect must wait until it is dead-lettered. Those of a failed event wait
         // until it has succeeded.
         let is_expected_to_fail = head.defect.is_some() || head.is_waiting();
-        let may_add_successors = !queued.successors.is_empty() && !is_expected_to_fail && keeps_order(head);
+        let may_add_successors = !buffered.successors.is_empty() && !is_expected_to_fail && keeps_order(head);
         let run = if may_add_successors {
-            batch.longest_run(queued, events_per_key, |successor| !scheduler.crash_suspects.contains(successor))
+            batch.longest_run(buffered, events_per_key, |successor| !scheduler.crash_suspects.contains(successor))
         } else {
             Run::head_only(head)
         };
@@ -107,15 +107,15 @@ impl Batch {
     /// Chooses a key's head, and then its successors until one does not fit or may not join, up to `max_events` in all.
     pub(super) fn longest_run(
         &self,
-        queued: QueuedEvents<'_>,
+        buffered: BufferedEvents<'_>,
         max_events: usize,
         may_join: impl Fn(&Event) -> bool,
     ) -> Run {
         let free_events = self.limits.max_events - self.events.len();
-        let allowed_events = max_events.min(queued.max_per_batch).min(free_events);
+        let allowed_events = max_events.min(buffered.max_per_batch).min(free_events);
 
-        let mut run = Run::head_only(queued.head);
-        for successor in queued.successors {
+        let mut run = Run::head_only(buffered.head);
+        for successor in buffered.successors {
             let fits = run.events < allowed_events && self.has_space_for(run.bytes + successor.bytes);
             let joins = fits && successor.may_follow_in_batch() && may_join(successor);
             if !joins {
@@ -144,7 +144,7 @@ impl Batch {
     }
 }
 
-/// The first few queued events of one key.
+/// The first few buffered events of one key.
 #[derive(Debug, Clone, Copy)]
 pub(super) struct Run {
     key: Key,

@@ -3,7 +3,7 @@
 //! The caller decides a key's state, and this module decides its place in that state's list. A key that has left a
 //! state may remain in the list, and is skipped when its turn comes.
 //!
-//! There are two totals of the queued events, because they are limited in different ways. The events of active keys
+//! There are two totals of the buffered events, because they are limited in different ways. The events of active keys
 //! leave soon, so reads simply wait while there are too many. The events of stuck keys may stay for long, and must not
 //! block reads. They have a budget instead, beyond which they are dropped from memory.
 
@@ -19,7 +19,7 @@ use super::lists::StateLists;
 use super::state::State;
 use crate::engine::event::{AggregateHash, BoxedEvent, Event, Key};
 
-/// The keys that have events queued or in flight.
+/// The keys that have events buffered or in flight.
 #[derive(Debug, Default)]
 pub(super) struct Keys {
     entries: HashMap<Key, KeyEntry>,
@@ -44,11 +44,11 @@ impl Keys {
         self.entries.values().filter_map(|entry| entry.events.first()).map(Box::as_ref)
     }
 
-    /// The key's queued events, if it has any.
-    pub(super) fn queued_events(&self, key: Key) -> Option<QueuedEvents<'_>> {
+    /// The key's buffered events, if it has any.
+    pub(super) fn buffered_events(&self, key: Key) -> Option<BufferedEvents<'_>> {
         let entry = self.get(key)?;
         let (head, successors) = entry.events.split_first()?;
-        Some(QueuedEvents { head, successors, max_per_batch: entry.max_per_batch })
+        Some(BufferedEvents { head, successors, max_per_batch: entry.max_per_batch })
     }
 
     /// The keys of these buckets, each with its aggregate.
@@ -240,7 +240,7 @@ impl Keys {
 /// The events and the state of one key. Other modules read the fields, and leave it to [`Keys`] to keep them in step.
 #[derive(Debug)]
 pub(super) struct KeyEntry {
-    /// The key's queued events, in ID order. Most keys have one or two, which need no allocation.
+    /// The key's buffered events, in ID order. Most keys have one or two, which need no allocation.
     pub(super) events: SmallVec<BoxedEvent, 2>,
     pub(super) aggregate: AggregateHash,
     /// The partition of the route's events to which the aggregate belongs. Relays own whole buckets.
@@ -284,8 +284,11 @@ impl KeyEntry {
     fn insert(&mut self, event: BoxedEvent) {
         // Newly read events belong at the end. Events that are put back after a publish belong near the start.
         let is_last = self.events.last().is_none_or(|last| last.id() < event.id());
-        let index =
-            if is_last { self.events.len() } else { self.events.partition_point(|queued| queued.id() < event.id()) };
+        let index = if is_last {
+            self.events.len()
+        } else {
+            self.events.partition_point(|buffered| buffered.id() < event.id())
+        };
 
         self.bytes += event.bytes;
         self.events.insert(index, event);
@@ -297,9 +300,9 @@ impl KeyEntry {
     }
 }
 
-/// A view of a key that has at least one queued event.
+/// A view of a key that has at least one buffered event.
 #[derive(Debug, Clone, Copy)]
-pub(super) struct QueuedEvents<'k> {
+pub(super) struct BufferedEvents<'k> {
     pub(super) head: &'k Event,
     pub(super) successors: &'k [BoxedEvent],
     /// How many of these events the next batch may take.
@@ -313,7 +316,7 @@ pub(crate) struct Load {
     pub(crate) bytes: usize,
 }
 
-/// The queued events of all keys.
+/// The buffered events of all keys.
 #[derive(Debug, Default)]
 struct Totals {
     active: Load,

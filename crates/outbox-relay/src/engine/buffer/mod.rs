@@ -24,7 +24,7 @@
 //! An event that does not fit in memory is spilled, and only its ID is kept. If too many keys are stuck, some are
 //! evicted, which spills all their events.
 //!
-//! [`Queue`] is all that the stages see, and leaves the decisions to the submodules. Start with `keys` for the data,
+//! [`Buffer`] is all that the stages see, and leaves the decisions to the submodules. Start with `keys` for the data,
 //! `scheduler` for changes of state, `batch` for what is taken, and `memory` and `eviction` for what is spilled.
 //! `retries` decides when a failed event is sent again.
 
@@ -73,9 +73,9 @@ use crate::{Ordering, RouteConfig};
 
 /// The events that have been read and are not in flight, and what is remembered of the spilled ones.
 #[derive(Debug)]
-pub(super) struct Queue {
+pub(super) struct Buffer {
     config: Arc<RouteConfig>,
-    /// The queued events and the state of each key.
+    /// The buffered events and the state of each key.
     keys: Keys,
     /// The memory limits, and the IDs of the spilled events.
     memory: Memory,
@@ -83,15 +83,15 @@ pub(super) struct Queue {
     evictor: Evictor,
     retries: Retries,
     crash_suspects: CrashSuspects,
-    /// The keys that get a new state at the next [`Queue::update_states`].
+    /// The keys that get a new state at the next [`Buffer::update_states`].
     needs_update: Vec<Key>,
     /// The buckets that are being released to another relay.
     buckets_to_release: Buckets,
-    /// The IDs that were passed to [`Queue::forget`] since the last read.
+    /// The IDs that were passed to [`Buffer::forget`] since the last read.
     forgotten: Vec<i64>,
 }
 
-impl Queue {
+impl Buffer {
     pub(super) fn new(config: &RouteConfig, now: Instant) -> Self {
         let shared_config = Arc::new(config.clone());
         Self {
@@ -122,13 +122,13 @@ impl Queue {
 }
 
 /// Size and progress.
-impl Queue {
-    /// The number and size of queued events whose keys are not stuck.
+impl Buffer {
+    /// The number and size of buffered events whose keys are not stuck.
     pub(super) fn active(&self) -> Load {
         self.keys.active()
     }
 
-    /// The number and size of queued events whose keys are stuck.
+    /// The number and size of buffered events whose keys are stuck.
     pub(super) fn stuck(&self) -> Load {
         self.keys.stuck()
     }
@@ -164,8 +164,8 @@ impl Queue {
 }
 
 /// Reading new events.
-impl Queue {
-    /// The key that an event from the store has in this queue.
+impl Buffer {
+    /// The key that an event from the store has in this buffer.
     pub(super) fn key_of(&self, claimed: &Claimed) -> Key {
         Key::of_claimed(claimed, self.config.ordering)
     }
@@ -175,7 +175,7 @@ impl Queue {
         if self.config.ordering == Ordering::Aggregate { self.memory.spilled.unwanted() } else { Unwanted::default() }
     }
 
-    /// Queues the events of a read of new events, and spills those that do not fit.
+    /// Buffers the events of a read of new events, and spills those that do not fit.
     ///
     /// `skipped` has each [unwanted](Self::unwanted) aggregate that the read did skip, with the last skipped ID.
     /// `timer` measures how long the events take to deliver.
@@ -191,7 +191,7 @@ impl Queue {
 }
 
 /// Spilling and reloading.
-impl Queue {
+impl Buffer {
     pub(super) fn spilled_aggregates(&self) -> usize {
         self.memory.spilled.aggregate_count()
     }
@@ -217,7 +217,7 @@ impl Queue {
         self.memory.spill_read_ahead(&mut self.keys);
     }
 
-    /// Spills all queued events of a key that is `InFlight`, and any that arrive for it until it leaves that state.
+    /// Spills all buffered events of a key that is `InFlight`, and any that arrive for it until it leaves that state.
     ///
     /// This frees memory while the database holds up the write-back of the event in flight.
     pub(super) fn spill_until_written_back(&mut self, key: Key) {
@@ -256,7 +256,7 @@ impl Queue {
         })
     }
 
-    /// Queues the events that a reload returned, and spills those that do not fit.
+    /// Buffers the events that a reload returned, and spills those that do not fit.
     pub(super) fn end_reload(
         &mut self,
         reload: &Reload,
@@ -287,7 +287,7 @@ impl Queue {
 }
 
 /// Taking events to publish.
-impl Queue {
+impl Buffer {
     pub(super) fn ready_keys(&self) -> usize {
         self.keys.list_len(&State::Ready)
     }
@@ -311,7 +311,7 @@ impl Queue {
     }
 
     /// Moves ready keys with a `wait_reason` to the state that waits for their topic, until it finds one without.
-    /// Returns that key's head, which stays queued.
+    /// Returns that key's head, which stays buffered.
     pub(super) fn skip_to_sendable(
         &mut self,
         now: Instant,
@@ -337,7 +337,7 @@ impl Queue {
 }
 
 /// Returning the events that were taken.
-impl Queue {
+impl Buffer {
     /// Records that an event has left the buffer for good.
     pub(super) fn finish(&mut self, event: &Event) {
         self.retries.record_finished(event);
@@ -393,7 +393,7 @@ impl Queue {
 }
 
 /// Keys that wait for their topic.
-impl Queue {
+impl Buffer {
     /// The busy or slow topics for which keys wait, including evicted keys.
     pub(super) fn busy_or_slow_topics(&self) -> BTreeSet<Arc<str>> {
         let lists = self.keys.lists();
@@ -455,7 +455,7 @@ impl Queue {
 }
 
 /// Suspects, which are published alone so that a broken connection or a crash can be attributed to them.
-impl Queue {
+impl Buffer {
     pub(super) fn has_connection_suspect(&self) -> bool {
         self.keys.list_len(&State::ConnectionSuspect) > 0
     }
@@ -519,7 +519,7 @@ impl Queue {
 /// Events that leave memory. The store's cursor tracks each event that it has returned, so as not to return it twice.
 /// Each read therefore tells the cursor which events were spilled since the last read, and which it need no longer
 /// track.
-impl Queue {
+impl Buffer {
     /// Has the cursor forget an event that was deleted, or whose bucket is being released.
     pub(super) fn forget(&mut self, id: i64) {
         self.forgotten.push(id);
@@ -535,7 +535,7 @@ impl Queue {
         self.memory.take_newly_spilled()
     }
 
-    /// Sets the buckets being released. Their queued events are dropped now, and in-flight events when they return.
+    /// Sets the buckets being released. Their buffered events are dropped now, and in-flight events when they return.
     pub(super) fn set_buckets_to_release(&mut self, buckets: Buckets) {
         let newly_releasing = buckets.difference(self.buckets_to_release);
         self.buckets_to_release = buckets;
@@ -552,7 +552,7 @@ impl Queue {
         }
     }
 
-    /// The number of keys in each bucket that have an event queued or in flight.
+    /// The number of keys in each bucket that have an buffered or in flight.
     pub(super) fn keys_by_bucket(&self) -> [usize; Buckets::COUNT] {
         self.keys.count_by_bucket()
     }
@@ -572,7 +572,7 @@ impl Queue {
 }
 
 /// Events that wait for a retry. Their stored state is read again, in case an operator has retried or deleted them.
-impl Queue {
+impl Buffer {
     pub(super) fn set_retry_limits(&mut self, limits: RetryLimits) {
         self.retries.limits = limits;
     }
