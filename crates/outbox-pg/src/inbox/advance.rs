@@ -10,9 +10,9 @@ use sqlx::postgres::PgArguments;
 use sqlx::query::Query;
 use uuid::Uuid;
 
-use super::marks::SubscriptionKey;
 use super::position_text::to_array_literal;
 use super::row::column;
+use super::watermarks::SubscriptionKey;
 use crate::SchemaName;
 use crate::db::schema::filled;
 

@@ -10,8 +10,8 @@ use sqlx::postgres::PgRow;
 use sqlx::{AssertSqlSafe, Executor as _, PgConnection, Row as _};
 
 use super::gap::Gap;
-use super::marks::{Jump, JumpKind, SubscriptionKey};
 use super::position_text::{parse_position, to_array_literal};
+use super::watermarks::{Jump, JumpKind, SubscriptionKey};
 use crate::SchemaName;
 use crate::admin::operator::{Operator, system_time};
 use crate::db::{session, statement};

@@ -42,7 +42,6 @@ mod insert;
 mod intake;
 mod key_ordering;
 pub(crate) mod lock_monitor;
-pub(crate) mod marks;
 pub(crate) mod migrations;
 pub(crate) mod pool;
 mod position_text;
@@ -57,6 +56,7 @@ mod undecodable;
 mod unpublished;
 #[doc(hidden)]
 pub mod verify;
+pub(crate) mod watermarks;
 
 use std::sync::Arc;
 use std::time::Duration;

@@ -1,7 +1,7 @@
 //! The table `positions`, which records how far a consumer has stored each partition of its subscriptions.
 //!
-//! A `Mark` is the row with one partition's position. Comparing the table with the broker shows that the database has
-//! lost acknowledged messages, or that the broker has deleted unread ones.
+//! A `Watermark` is the row with one partition's position. Comparing the table with the broker shows that the database
+//! has lost acknowledged messages, or that the broker has deleted unread ones.
 //!
 //! A position belongs to one *log*: a stream or topic at the broker. If that is recreated, it is a new log with another
 //! identity, in which the old position means nothing.
@@ -21,9 +21,9 @@ use sqlx::{AssertSqlSafe, Executor as _, PgConnection, Postgres, Row as _};
 use super::access::begin_locked;
 use super::gap::{FORMER_PREFIX, Gap};
 use super::gap_queries;
-use super::marks::{Mark, Marks, Revision, SubscriptionKey};
 use super::position_text::{parse_position, to_array_literal};
 use super::row::column;
+use super::watermarks::{Revision, SubscriptionKey, Watermark, Watermarks};
 use crate::SchemaName;
 use crate::admin::operator::Operator;
 use crate::db::error::store_error;
@@ -43,8 +43,8 @@ impl Positions {
         Self { schema }
     }
 
-    /// Reads all marks, passes them to `decide`, and stores the marks and jumps that it returns. No other process of
-    /// the consumer can change the marks meanwhile.
+    /// Reads all watermarks, passes them to `decide`, and stores the watermarks and jumps that it returns. No other
+    /// process of the consumer can change the watermarks meanwhile.
     ///
     /// # Errors
     /// Returns the database error. The revision may have been stored.
@@ -52,7 +52,7 @@ impl Positions {
         &self,
         conn: &mut PgConnection,
         subscription: &SubscriptionKey,
-        decide: impl FnOnce(Marks) -> Revision,
+        decide: impl FnOnce(Watermarks) -> Revision,
     ) -> Result<(), StoreError> {
         self.try_revise(conn, subscription, decide)
             .await
@@ -63,15 +63,15 @@ impl Positions {
         &self,
         conn: &mut PgConnection,
         subscription: &SubscriptionKey,
-        decide: impl FnOnce(Marks) -> Revision,
+        decide: impl FnOnce(Watermarks) -> Revision,
     ) -> sqlx::Result<()> {
         let mut tx = begin_locked(conn, &self.schema).await?;
 
-        let current = self.read_marks(&mut tx).await?;
+        let current = self.read_watermarks(&mut tx).await?;
         let revision = decide(current);
 
-        if !revision.marks.is_empty() {
-            self.write_marks(&mut tx, subscription, &revision.marks).await?;
+        if !revision.watermarks.is_empty() {
+            self.write_watermarks(&mut tx, subscription, &revision.watermarks).await?;
         }
 
         for jump in &revision.jumps {
@@ -81,48 +81,48 @@ impl Positions {
         tx.commit().await
     }
 
-    async fn read_marks(&self, tx: &mut PgConnection) -> sqlx::Result<Marks> {
+    async fn read_watermarks(&self, tx: &mut PgConnection) -> sqlx::Result<Watermarks> {
         let rows = tx.fetch_all(self.query(include_str!("sql/positions_read.sql"))).await?;
-        let marks = rows.iter().map(decode_mark).collect::<sqlx::Result<Vec<Mark>>>()?;
+        let watermarks = rows.iter().map(decode_watermark).collect::<sqlx::Result<Vec<Watermark>>>()?;
 
         // `server` identifies the database server, and changes with every restart, failover and restore.
         let row = tx.fetch_one(self.query(include_str!("sql/positions_server.sql")).bind(self.schema.as_str())).await?;
-        Ok(Marks { rows: marks, server: row.try_get(0)? })
+        Ok(Watermarks { rows: watermarks, server: row.try_get(0)? })
     }
 
-    /// Upserts the marks by subscription name and partition. A mark can have a former name of `subscription`, because
-    /// a new log resets the positions under those names too.
+    /// Upserts the watermarks by subscription name and partition. A watermark can have a former name of `subscription`,
+    /// because a new log resets the positions under those names too.
     ///
     /// The table's key has an ID in place of the name. `subscription.id` is used only for a name that is new to it.
-    async fn write_marks(
+    async fn write_watermarks(
         &self,
         tx: &mut PgConnection,
         subscription: &SubscriptionKey,
-        marks: &[Mark],
+        watermarks: &[Watermark],
     ) -> sqlx::Result<()> {
         let query = self
             .query(include_str!("sql/positions_write.sql"))
             .bind(subscription.id)
-            .bind(column(marks, |mark| mark.partition.as_str()))
-            .bind(column(marks, |mark| mark.subscription.as_str()))
-            .bind(column(marks, |mark| to_array_literal(mark.stored_until)))
-            .bind(column(marks, |mark| mark.server.as_str()))
-            .bind(column(marks, |mark| mark.missing_until.map(to_array_literal)))
-            .bind(column(marks, |mark| mark.log.as_deref()));
+            .bind(column(watermarks, |watermark| watermark.partition.as_str()))
+            .bind(column(watermarks, |watermark| watermark.subscription.as_str()))
+            .bind(column(watermarks, |watermark| to_array_literal(watermark.stored_until)))
+            .bind(column(watermarks, |watermark| watermark.server.as_str()))
+            .bind(column(watermarks, |watermark| watermark.missing_until.map(to_array_literal)))
+            .bind(column(watermarks, |watermark| watermark.log.as_deref()));
         tx.execute(query).await?;
         Ok(())
     }
 
-    /// Returns the marks of all subscriptions, including former ones.
+    /// Returns the watermarks of all subscriptions, including former ones.
     ///
     /// # Errors
     /// Returns the database error.
-    pub async fn marks(&self, conn: &mut PgConnection) -> Result<Vec<Mark>, StoreError> {
+    pub async fn watermarks(&self, conn: &mut PgConnection) -> Result<Vec<Watermark>, StoreError> {
         let read = async {
             let mut tx = session::begin_query(conn).await?;
-            let marks = self.read_marks(&mut tx).await?;
+            let watermarks = self.read_watermarks(&mut tx).await?;
             tx.commit().await?;
-            Ok(marks.rows)
+            Ok(watermarks.rows)
         };
         read.await.map_err(|error: sqlx::Error| store_error("reading the positions", error))
     }
@@ -194,8 +194,8 @@ pub async fn has_asynchronous_standby(conn: &mut PgConnection) -> Result<bool, S
 }
 
 /// Decodes a row of `positions_read.sql`.
-fn decode_mark(row: &PgRow) -> sqlx::Result<Mark> {
-    Ok(Mark {
+fn decode_watermark(row: &PgRow) -> sqlx::Result<Watermark> {
+    Ok(Watermark {
         subscription: row.try_get("subscription")?,
         partition: row.try_get("partition")?,
         stored_until: parse_position(row.try_get("stored_until")?)?,

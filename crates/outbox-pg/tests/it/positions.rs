@@ -6,7 +6,7 @@ use outbox_fixtures::wait::until;
 use outbox_pg::SchemaName;
 use outbox_pg::inbox::Inbox;
 use outbox_pg::unstable::{
-    Advance, ConsumerMigrations, Incoming, Jump, JumpKind, LocalQueue, Mark, Revision, SubscriptionKey,
+    Advance, ConsumerMigrations, Incoming, Jump, JumpKind, LocalQueue, Revision, SubscriptionKey, Watermark,
 };
 use sqlx::PgConnection;
 use uuid::Uuid;
@@ -28,7 +28,7 @@ fn key() -> SubscriptionKey {
 
 /// Sets the position to 3 in the log `a`.
 async fn revise(queue: &LocalQueue, conn: &mut PgConnection, jumps: Vec<Jump>) {
-    let mark = Mark {
+    let watermark = Watermark {
         subscription: key().name,
         partition: String::new(),
         stored_until: Position::new(3),
@@ -36,7 +36,7 @@ async fn revise(queue: &LocalQueue, conn: &mut PgConnection, jumps: Vec<Jump>) {
         server: String::new(),
         missing_until: None,
     };
-    queue.positions().revise(conn, &key(), |_| Revision { marks: vec![mark], jumps }).await.unwrap();
+    queue.positions().revise(conn, &key(), |_| Revision { watermarks: vec![watermark], jumps }).await.unwrap();
 }
 
 async fn is_stored(queue: &LocalQueue, conn: &mut PgConnection, log: &str, span: std::ops::Range<u64>) -> bool {

@@ -13,7 +13,7 @@ use super::decoder::Decoded;
 use super::misfits::MappingProblems;
 use super::tracker::{Proposal, Tracker};
 
-/// The local queue and the subscription's marks. After an error, a call may still have committed.
+/// The local queue and the subscription's watermarks. After an error, a call may still have committed.
 #[async_trait]
 pub(super) trait Database: std::fmt::Debug + Send {
     /// Counts the events in the local queue up to `limit`, except those that wait behind a blocked event.
@@ -28,10 +28,10 @@ pub(super) trait Database: std::fmt::Debug + Send {
     /// Returns `false` if it cannot find out.
     async fn has_asynchronous_standby(&mut self) -> bool;
 
-    /// Reads the marks, and stores the corrections that the tracker proposes for them.
+    /// Reads the watermarks, and stores the corrections that the tracker proposes for them.
     async fn checkpoint(&mut self, tracker: &Tracker) -> Result<Checkpoint, DatabaseError>;
 
-    /// Stores a batch, and advances the marks over its spans.
+    /// Stores a batch, and advances the watermarks over its spans.
     async fn insert(
         &mut self,
         batch: &Batch,
@@ -88,6 +88,6 @@ pub(super) struct Checkpoint {
 pub(super) enum Insertion {
     /// `new_events` excludes duplicates.
     Stored { new_events: u64 },
-    /// Nothing was stored, because a span starts beyond its mark, or is from another stream or topic.
+    /// Nothing was stored, because a span starts beyond its watermark, or is from another stream or topic.
     Refused,
 }

@@ -9,7 +9,7 @@
 use outbox_core::StoreError;
 use outbox_pg::SchemaName;
 use outbox_pg::inbox::{Gap, Inbox};
-use outbox_pg::unstable::{Configuration, Mark, Positions, Replicas, SubscriptionKey};
+use outbox_pg::unstable::{Configuration, Positions, Replicas, SubscriptionKey, Watermark};
 use sqlx::PgConnection;
 
 use super::decoder::id::derived_id;
@@ -41,9 +41,9 @@ impl FormerSubscriptions {
         configurations.retain(|other| other.subscriptions.iter().any(|name| !self.current.contains(name)));
 
         if !configurations.is_empty() {
-            let marks = self.positions.marks(connection).await?;
+            let watermarks = self.positions.watermarks(connection).await?;
             for other in &configurations {
-                for name in left_behind(other, &self.current, &marks) {
+                for name in left_behind(other, &self.current, &watermarks) {
                     self.record_gap(connection, name, other.claimed_at).await?;
                 }
             }
@@ -63,13 +63,13 @@ impl FormerSubscriptions {
 }
 
 /// Returns the subscriptions of `other` that no replica receives from, and that none of the `current` ones continues.
-fn left_behind<'a>(other: &'a Configuration, current: &[String], marks: &[Mark]) -> Vec<&'a str> {
+fn left_behind<'a>(other: &'a Configuration, current: &[String], watermarks: &[Watermark]) -> Vec<&'a str> {
     let mut added: Vec<&String> = current.iter().filter(|name| !other.subscriptions.contains(name)).collect();
 
     let mut left = Vec::new();
     for removed in other.subscriptions.iter().filter(|name| !current.contains(name)) {
         // A new subscription starts at one position, so it can continue only one of the removed ones.
-        if let Some(index) = added.iter().position(|name| continues(name, removed, marks)) {
+        if let Some(index) = added.iter().position(|name| continues(name, removed, watermarks)) {
             added.swap_remove(index);
         } else if other.unclaimed.contains(removed) {
             left.push(removed.as_str());
@@ -98,8 +98,8 @@ mod tests {
         Configuration { subscriptions: owned(subscriptions), unclaimed: owned(subscriptions), claimed_at: 0 }
     }
 
-    fn mark(subscription: &str, log: &str) -> Mark {
-        Mark {
+    fn watermark(subscription: &str, log: &str) -> Watermark {
+        Watermark {
             subscription: subscription.to_owned(),
             partition: String::new(),
             stored_until: Position::new(1),
@@ -128,12 +128,13 @@ mod tests {
     #[test]
     fn identity_of_the_log_tells_another_broker_from_another_spelling() {
         let before = stopped(&[NATS]);
-        let left =
-            |log: &str| left_behind(&before, &owned(&[RESPELT]), &[mark(NATS, "first"), mark(RESPELT, log)]).len();
+        let left = |log: &str| {
+            left_behind(&before, &owned(&[RESPELT]), &[watermark(NATS, "first"), watermark(RESPELT, log)]).len()
+        };
         assert_eq!([left("first"), left("second")], [0, 1]);
 
-        let until_first_mark = left_behind(&before, &owned(&[RESPELT]), &[mark(NATS, "first")]);
-        assert_eq!(until_first_mark.len(), 0);
+        let until_first_watermark = left_behind(&before, &owned(&[RESPELT]), &[watermark(NATS, "first")]);
+        assert_eq!(until_first_watermark.len(), 0);
     }
 
     #[test]

@@ -13,7 +13,7 @@ use outbox_core::{
     SubscribeError, Subscriber,
 };
 use outbox_pg::inbox::HandledType;
-use outbox_pg::unstable::{Jump, Mark, Marks};
+use outbox_pg::unstable::{Jump, Watermark, Watermarks};
 use outbox_testkit::memory::{Backup, MemoryStore};
 use tokio::time::Instant;
 use uuid::Uuid;
@@ -27,7 +27,7 @@ use crate::source::tracker::Tracker;
 #[derive(Debug, Clone)]
 pub(super) struct Record {
     pub(super) jump: Jump,
-    /// The log of the mark after the jump.
+    /// The log of the watermark after the jump.
     pub(super) log: usize,
     /// How many events had been stored by then.
     pub(super) stored: usize,
@@ -37,7 +37,7 @@ pub(super) struct Record {
 
 #[derive(Debug, Clone, Default)]
 pub(super) struct Tables {
-    pub(super) marks: Vec<Mark>,
+    pub(super) watermarks: Vec<Watermark>,
     /// The inbox, in the order of arrival.
     pub(super) events: Vec<EventId>,
     /// What the handlers have committed.
@@ -54,7 +54,7 @@ pub(super) struct World {
     /// The database after each commit.
     pub(super) commits: Vec<(Tables, Backup)>,
     pub(super) server: u32,
-    /// For a mark that does not know its log.
+    /// For a watermark that does not know its log.
     pub(super) current_log: usize,
     pub(super) is_full: bool,
     pub(super) has_faults: bool,
@@ -196,27 +196,28 @@ impl Database for SimulatedDatabase {
     }
 
     async fn checkpoint(&mut self, tracker: &Tracker) -> Result<Checkpoint, DatabaseError> {
-        let revise = |world: &mut World| {
-            let current_log = world.current_log;
-            let (tables, server) = world.reached_by(self.replica)?;
-            let marks = Marks { rows: tables.marks.clone(), server: server.to_string() };
-            let proposal = tracker.propose(marks);
-            let revision = proposal.revision();
-            for mark in revision.marks {
-                let log = mark.log.as_ref().map_or(current_log, |log| log.parse().unwrap());
-                for jump in revision
-                    .jumps
-                    .iter()
-                    .filter(|jump| jump.partition == mark.partition && mark.subscription == self.subscription)
-                {
-                    let starts = tracker.logs().values().map(|log| (log.partition.clone(), log.start)).collect();
-                    tables.records.push(Record { jump: jump.clone(), log, stored: tables.events.len(), starts });
+        let revise =
+            |world: &mut World| {
+                let current_log = world.current_log;
+                let (tables, server) = world.reached_by(self.replica)?;
+                let watermarks = Watermarks { rows: tables.watermarks.clone(), server: server.to_string() };
+                let proposal = tracker.propose(watermarks);
+                let revision = proposal.revision();
+                for watermark in revision.watermarks {
+                    let log = watermark.log.as_ref().map_or(current_log, |log| log.parse().unwrap());
+                    for jump in revision.jumps.iter().filter(|jump| {
+                        jump.partition == watermark.partition && watermark.subscription == self.subscription
+                    }) {
+                        let starts = tracker.logs().values().map(|log| (log.partition.clone(), log.start)).collect();
+                        tables.records.push(Record { jump: jump.clone(), log, stored: tables.events.len(), starts });
+                    }
+                    tables.watermarks.retain(|old| {
+                        (&old.subscription, &old.partition) != (&watermark.subscription, &watermark.partition)
+                    });
+                    tables.watermarks.push(watermark);
                 }
-                tables.marks.retain(|old| (&old.subscription, &old.partition) != (&mark.subscription, &mark.partition));
-                tables.marks.push(mark);
-            }
-            Ok(Checkpoint { proposal, gaps: Vec::new() })
-        };
+                Ok(Checkpoint { proposal, gaps: Vec::new() })
+            };
         self.network.commit(revise).await.flatten().map_err(DatabaseError::Simulated)
     }
 
@@ -228,19 +229,20 @@ impl Database for SimulatedDatabase {
         _: &MappingProblems,
     ) -> Result<Insertion, DatabaseError> {
         let Coverage { spans, identities, .. } = coverage;
-        let continues = |span: &Span, mark: &Mark| {
+        let continues = |span: &Span, watermark: &Watermark| {
             let log = identities.get(&span.partition);
-            (&mark.subscription, &mark.partition) == (&self.subscription, &span.partition)
-                && span.from <= mark.stored_until
-                && mark.log.as_ref().zip(log).is_none_or(|(stored, known)| stored == known)
+            (&watermark.subscription, &watermark.partition) == (&self.subscription, &span.partition)
+                && span.from <= watermark.stored_until
+                && watermark.log.as_ref().zip(log).is_none_or(|(stored, known)| stored == known)
         };
         let store = |world: &mut World| {
             let queue = world.has_handlers.then(|| world.queue.clone());
             let (tables, _) = world.reached_by(self.replica)?;
-            let rows = spans.iter().map(|span| tables.marks.iter().position(|mark| continues(span, mark)));
+            let rows =
+                spans.iter().map(|span| tables.watermarks.iter().position(|watermark| continues(span, watermark)));
             let Some(rows) = rows.collect::<Option<Vec<_>>>() else { return Ok(Insertion::Refused) };
             for (row, span) in rows.into_iter().zip(spans) {
-                tables.marks[row].stored_until = tables.marks[row].stored_until.max(span.until);
+                tables.watermarks[row].stored_until = tables.watermarks[row].stored_until.max(span.until);
             }
             let before = tables.events.len();
             for message in &batch.messages {

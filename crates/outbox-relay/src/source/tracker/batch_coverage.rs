@@ -1,4 +1,4 @@
-//! Prepares a batch's coverage for the database, which accepts the batch only if that continues the marks. No I/O.
+//! Prepares a batch's coverage for the database, which accepts the batch only if that continues the watermarks. No I/O.
 
 use std::collections::BTreeMap;
 
@@ -29,9 +29,9 @@ pub(super) fn to_store(reported: &Coverage, surveyed_logs: &BTreeMap<String, Log
 
 /// Moves the start of each span past the messages that the broker has deleted.
 ///
-/// Suppose that the mark is 100, the broker has deleted 100..130 and the span is 100..150. One transaction records the
-/// gap, and the next stores the batch. A failover between them can lose the first. The span 100..150 would then still
-/// be accepted, and hide the gap. The span 130..150 is refused until the gap has been recorded again.
+/// Suppose that the watermark is 100, the broker has deleted 100..130 and the span is 100..150. One transaction records
+/// the gap, and the next stores the batch. A failover between them can lose the first. The span 100..150 would then
+/// still be accepted, and hide the gap. The span 130..150 is refused until the gap has been recorded again.
 fn start_after_deletions(mut coverage: Coverage) -> Coverage {
     for deletion in &coverage.deletions {
         for span in coverage.spans.iter_mut().filter(|span| span.partition == deletion.partition) {

@@ -1,6 +1,6 @@
-//! Everything from which a checkpoint decides how a subscription's marks must change.
+//! Everything from which a checkpoint decides how a subscription's watermarks must change.
 
-use outbox_pg::unstable::Marks;
+use outbox_pg::unstable::Watermarks;
 
 use super::lineage::SubscriptionNames;
 use super::report::{BrokerState, PendingRanges};
@@ -8,8 +8,8 @@ use super::report::{BrokerState, PendingRanges};
 /// What the database holds, and what the subscriber has reported.
 #[derive(Debug)]
 pub(super) struct Input<'a> {
-    /// The marks of all the consumer's subscriptions, as they are now.
-    pub(super) all_marks: &'a Marks,
+    /// The watermarks of all the consumer's subscriptions, as they are now.
+    pub(super) all_watermarks: &'a Watermarks,
     /// The subscription's name, and those of the consumer's other subscriptions.
     pub(super) names: &'a SubscriptionNames,
     pub(super) broker: &'a BrokerState,

@@ -1,19 +1,19 @@
 //! Finds a subscription's stored positions, including those under its former names. No I/O.
 //!
-//! A mark is kept under the subscription's name. That changes if the address is spelt differently or the group gets
-//! other topics, although the broker keeps the same subscription. Marks are therefore matched by their group.
+//! A watermark is kept under the subscription's name. That changes if the address is spelt differently or the group
+//! gets other topics, although the broker keeps the same subscription. Watermarks are therefore matched by their group.
 //!
 //! A log's identity tells a new spelling of an address from another broker. Without one, as on Redis, the group
-//! decides when the consumer first arrives: on the same server, it exists and has read up to the mark. The first mark
-//! under the new name records the answer. It copies the former mark's `log`, or has its own name there.
+//! decides when the consumer first arrives: on the same server, it exists and has read up to the watermark. The first
+//! watermark under the new name records the answer. It copies the former watermark's `log`, or has its own name there.
 //!
-//! A renamed group is a new subscription at the broker, with marks of its own. It starts at the former group's.
+//! A renamed group is a new subscription at the broker, with watermarks of its own. It starts at the former group's.
 
 use std::collections::{BTreeMap, BTreeSet};
 
 use outbox_core::unstable::SubscriptionAddress;
 use outbox_core::{Cursor, Log};
-use outbox_pg::unstable::{Mark, Marks};
+use outbox_pg::unstable::{Watermark, Watermarks};
 
 /// The name of a subscription, and those of all the consumer's current ones.
 #[derive(Debug)]
@@ -22,80 +22,88 @@ pub(in crate::source) struct SubscriptionNames {
     pub(in crate::source) configured: Vec<String>,
 }
 
-/// Returns the marks of the subscription `names.own`, under its current and former names.
-pub(super) fn marks_under_all_names<'a>(
+/// Returns the watermarks of the subscription `names.own`, under its current and former names.
+pub(super) fn watermarks_under_all_names<'a>(
     names: &SubscriptionNames,
-    marks: &'a Marks,
+    watermarks: &'a Watermarks,
     logs: &BTreeMap<String, Log>,
-) -> Vec<&'a Mark> {
+) -> Vec<&'a Watermark> {
     let own = SubscriptionAddress::parse(&names.own);
 
     // A name with the same group is still another subscription's if the consumer is configured with it too, or if both
     // its address and its log differ.
     let mut other_subscriptions: BTreeSet<&String> =
         names.configured.iter().filter(|name| **name != names.own).collect();
-    for mark in &marks.rows {
-        let is_elsewhere = !SubscriptionAddress::parse(&mark.subscription).shares_a_server_with(&own);
-        if is_elsewhere && is_of_other_log(mark, &names.own, marks, logs) {
-            other_subscriptions.insert(&mark.subscription);
+    for watermark in &watermarks.rows {
+        let is_elsewhere = !SubscriptionAddress::parse(&watermark.subscription).shares_a_server_with(&own);
+        if is_elsewhere && is_of_other_log(watermark, &names.own, watermarks, logs) {
+            other_subscriptions.insert(&watermark.subscription);
         }
     }
 
-    marks
+    watermarks
         .rows
         .iter()
-        .filter(|mark| {
-            SubscriptionAddress::parse(&mark.subscription).has_name_of(&own)
-                && !other_subscriptions.contains(&mark.subscription)
+        .filter(|watermark| {
+            SubscriptionAddress::parse(&watermark.subscription).has_name_of(&own)
+                && !other_subscriptions.contains(&watermark.subscription)
         })
         .collect()
 }
 
-/// Returns the subscription's furthest mark in each partition. A partition can have several, because during a deploy,
-/// old replicas advance the mark under the old name and new replicas that under the new name.
-pub(super) fn furthest_marks<'a>(
+/// Returns the subscription's furthest watermark in each partition. A partition can have several, because during a
+/// deploy, old replicas advance the watermark under the old name and new replicas that under the new name.
+pub(super) fn furthest_watermarks<'a>(
     names: &SubscriptionNames,
-    marks: &'a Marks,
+    watermarks: &'a Watermarks,
     logs: &BTreeMap<String, Log>,
-) -> BTreeMap<&'a str, &'a Mark> {
-    // At the same position, the mark under the current name wins.
-    let rank = |mark: &Mark| (mark.stored_until, mark.subscription == names.own);
+) -> BTreeMap<&'a str, &'a Watermark> {
+    // At the same position, the watermark under the current name wins.
+    let rank = |watermark: &Watermark| (watermark.stored_until, watermark.subscription == names.own);
 
-    let mut furthest: BTreeMap<&str, &Mark> = BTreeMap::new();
-    for mark in marks_under_all_names(names, marks, logs) {
-        if furthest.get(mark.partition.as_str()).is_none_or(|other| rank(other) < rank(mark)) {
-            furthest.insert(&mark.partition, mark);
+    let mut furthest: BTreeMap<&str, &Watermark> = BTreeMap::new();
+    for watermark in watermarks_under_all_names(names, watermarks, logs) {
+        if furthest.get(watermark.partition.as_str()).is_none_or(|other| rank(other) < rank(watermark)) {
+            furthest.insert(&watermark.partition, watermark);
         }
     }
     furthest
 }
 
-/// Returns the furthest mark in `log` of a subscription that the consumer is not configured with.
-pub(super) fn mark_of_former_group<'a>(names: &SubscriptionNames, marks: &'a Marks, log: &Log) -> Option<&'a Mark> {
+/// Returns the furthest watermark in `log` of a subscription that the consumer is not configured with.
+pub(super) fn watermark_of_former_group<'a>(
+    names: &SubscriptionNames,
+    watermarks: &'a Watermarks,
+    log: &Log,
+) -> Option<&'a Watermark> {
     let own = SubscriptionAddress::parse(&names.own);
-    let is_in_log = |mark: &Mark| match (&mark.log, &log.identity) {
+    let is_in_log = |watermark: &Watermark| match (&watermark.log, &log.identity) {
         (Some(stored), Some(reported)) => stored == reported,
-        _ => SubscriptionAddress::parse(&mark.subscription).has_source_of(&own),
+        _ => SubscriptionAddress::parse(&watermark.subscription).has_source_of(&own),
     };
 
-    let former = marks.rows.iter().filter(|mark| !names.configured.contains(&mark.subscription));
-    former.filter(|mark| mark.partition == log.partition && is_in_log(mark)).max_by_key(|mark| mark.stored_until)
+    let former = watermarks.rows.iter().filter(|watermark| !names.configured.contains(&watermark.subscription));
+    former
+        .filter(|watermark| watermark.partition == log.partition && is_in_log(watermark))
+        .max_by_key(|watermark| watermark.stored_until)
 }
 
-/// Whether a group with the name of `own` has marks at another address.
-pub(super) fn has_marks_elsewhere(own: &str, marks: &Marks) -> bool {
+/// Whether a group with the name of `own` has watermarks at another address.
+pub(super) fn has_watermarks_elsewhere(own: &str, watermarks: &Watermarks) -> bool {
     let own = SubscriptionAddress::parse(own);
-    marks.rows.iter().any(|mark| {
-        let other = SubscriptionAddress::parse(&mark.subscription);
+    watermarks.rows.iter().any(|watermark| {
+        let other = SubscriptionAddress::parse(&watermark.subscription);
         other.has_name_of(&own) && !other.shares_a_server_with(&own)
     })
 }
 
 /// Whether the subscription `current` receives what `former` has left unread. It does if it is the same group on the
 /// same broker, or another group of the same stream or topics.
-pub(in crate::source) fn continues(current: &str, former: &str, marks: &[Mark]) -> bool {
-    let current_marks: Vec<&Mark> = marks.iter().filter(|mark| mark.subscription == current).collect();
-    let former_marks: Vec<&Mark> = marks.iter().filter(|mark| mark.subscription == former).collect();
+pub(in crate::source) fn continues(current: &str, former: &str, watermarks: &[Watermark]) -> bool {
+    let current_watermarks: Vec<&Watermark> =
+        watermarks.iter().filter(|watermark| watermark.subscription == current).collect();
+    let former_watermarks: Vec<&Watermark> =
+        watermarks.iter().filter(|watermark| watermark.subscription == former).collect();
 
     let current = SubscriptionAddress::parse(current);
     let former = SubscriptionAddress::parse(former);
@@ -104,45 +112,46 @@ pub(in crate::source) fn continues(current: &str, former: &str, marks: &[Mark]) 
         return true;
     }
 
-    // Only the marks can show that two addresses lead to one broker, so wait for the first one at the new address.
-    if current_marks.is_empty() {
-        return is_same_group && !former_marks.is_empty();
+    // Only the watermarks can show that two addresses lead to one broker, so wait for the first one at the new address.
+    if current_watermarks.is_empty() {
+        return is_same_group && !former_watermarks.is_empty();
     }
-    former_marks.iter().any(|old| {
-        let new = current_marks.iter().find(|new| new.partition == old.partition);
+    former_watermarks.iter().any(|old| {
+        let new = current_watermarks.iter().find(|new| new.partition == old.partition);
         new.is_some_and(|new| new.log == old.log && (old.log.is_some() || is_same_group))
     })
 }
 
-/// Whether a mark from another address is for another log than the one that the subscription `own` reads.
-fn is_of_other_log(mark: &Mark, own: &str, marks: &Marks, logs: &BTreeMap<String, Log>) -> bool {
-    let Some(log) = logs.get(&mark.partition) else { return false };
-    if let (Some(stored), Some(reported)) = (&mark.log, &log.identity) {
+/// Whether a watermark from another address is for another log than the one that the subscription `own` reads.
+fn is_of_other_log(watermark: &Watermark, own: &str, watermarks: &Watermarks, logs: &BTreeMap<String, Log>) -> bool {
+    let Some(log) = logs.get(&watermark.partition) else { return false };
+    if let (Some(stored), Some(reported)) = (&watermark.log, &log.identity) {
         return stored != reported;
     }
 
-    match (mark_under(own, &mark.partition, marks), log.cursor) {
-        (Some(own_mark), _) => own_mark.log != mark.log,
+    match (watermark_under(own, &watermark.partition, watermarks), log.cursor) {
+        (Some(own_watermark), _) => own_watermark.log != watermark.log,
         (None, Cursor::Missing(_)) => true,
-        (None, Cursor::At(next)) => next < mark.stored_until,
+        (None, Cursor::At(next)) => next < watermark.stored_until,
         // The group is in the middle of a batch, so it was in use before the consumer came to this address.
         (None, Cursor::Unknown) => false,
     }
 }
 
-/// Whether `mark` may be from another server although the group of `own` has reached it. A database that is restored
-/// from before a move has lost the marks that would show it.
-pub(super) fn may_predate_move(mark: &Mark, own: &str, marks: &Marks, log: &Log) -> bool {
-    let has_identities = mark.log.is_some() && log.identity.is_some();
+/// Whether `watermark` may be from another server although the group of `own` has reached it. A database that is
+/// restored from before a move has lost the watermarks that would show it.
+pub(super) fn may_predate_move(watermark: &Watermark, own: &str, watermarks: &Watermarks, log: &Log) -> bool {
+    let has_identities = watermark.log.is_some() && log.identity.is_some();
     let is_elsewhere =
-        !SubscriptionAddress::parse(&mark.subscription).shares_a_server_with(&SubscriptionAddress::parse(own));
-    let is_undecided = is_elsewhere && !has_identities && mark_under(own, &mark.partition, marks).is_none();
+        !SubscriptionAddress::parse(&watermark.subscription).shares_a_server_with(&SubscriptionAddress::parse(own));
+    let is_undecided =
+        is_elsewhere && !has_identities && watermark_under(own, &watermark.partition, watermarks).is_none();
 
-    is_undecided && mark.server != marks.server && log.cursor != Cursor::At(mark.stored_until)
+    is_undecided && watermark.server != watermarks.server && log.cursor != Cursor::At(watermark.stored_until)
 }
 
-fn mark_under<'a>(name: &str, partition: &str, marks: &'a Marks) -> Option<&'a Mark> {
-    marks.rows.iter().find(|mark| mark.subscription == name && mark.partition == partition)
+fn watermark_under<'a>(name: &str, partition: &str, watermarks: &'a Watermarks) -> Option<&'a Watermark> {
+    watermarks.rows.iter().find(|watermark| watermark.subscription == name && watermark.partition == partition)
 }
 
 /// Returns the identity of a partition's log, if the subscriber has reported one.

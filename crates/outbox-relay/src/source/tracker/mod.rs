@@ -1,26 +1,27 @@
 //! Tracks how far a subscription's messages are stored, so that none is skipped unnoticed. The caller does the I/O.
 //!
 //! - A `Log` is the sequence of messages that the broker holds for one partition. Recreating it changes its identity.
-//! - A *mark* is the position in a log up to which the database has stored the messages, or recorded them as lost.
+//! - A watermark is the position in a log up to which the database has stored the messages, or recorded them as lost.
 //! - A *survey* asks the broker for each log's identity and bounds, and for the subscription's place in it. It returns
 //!   a `Progress`.
 //! - A batch's `Coverage` has the spans of the log that it was read from, and the ranges that the broker deleted.
-//! - A checkpoint is a transaction that compares the last survey or batch with the marks, and corrects them.
+//! - A checkpoint is a transaction that compares the last survey or batch with the watermarks, and corrects them.
 //!
-//! Usually, a batch starts at its marks, and the statement that stores it also advances them. A checkpoint is needed
-//! only after a survey, and for a batch that starts beyond a mark or reports deleted messages. It has three steps:
+//! Usually, a batch starts at its watermarks, and the statement that stores it also advances them. A checkpoint is
+//! needed only after a survey, and for a batch that starts beyond a watermark or reports deleted messages. It has three
+//! steps:
 //!
 //! 1. [`Tracker::on_survey`] or [`Tracker::on_batch`] takes note of what the subscriber has reported.
-//! 2. Inside the transaction, [`Tracker::propose`] decides how the marks change.
+//! 2. Inside the transaction, [`Tracker::propose`] decides how the watermarks change.
 //! 3. After the commit, [`Tracker::adopt`] applies that decision here, and tells the caller what to do next.
 
 mod batch_coverage;
 mod creation;
-mod first_mark;
+mod first_watermark;
 mod input;
 mod lineage;
 mod log_change;
-mod own_marks;
+mod own_watermarks;
 mod partition;
 mod proposal;
 mod report;
@@ -33,7 +34,7 @@ mod tests;
 use std::collections::BTreeMap;
 
 use outbox_core::{Coverage, Log, Position, Progress, Span, Start};
-use outbox_pg::unstable::{Mark, Marks};
+use outbox_pg::unstable::{Watermark, Watermarks};
 
 use self::creation::Creation;
 use self::input::Input;
@@ -45,19 +46,19 @@ use self::rule::Decision;
 pub(super) use self::schedule::{AfterSurvey, Schedule};
 pub(super) use self::stall::{STALL_TIMEOUT, Stall, StallDetector};
 
-/// What one process of a consumer knows of a subscription's logs and marks.
+/// What one process of a consumer knows of a subscription's logs and watermarks.
 #[derive(Debug)]
 pub(super) struct Tracker {
-    /// The subscription's name, and its former ones. A renamed subscription has marks under several names.
+    /// The subscription's name, and its former ones. A renamed subscription has watermarks under several names.
     names: SubscriptionNames,
     /// As of the last survey that succeeded.
     broker: BrokerState,
-    /// Whether a survey or a batch was noted last. The next checkpoint compares the marks with that one.
+    /// Whether a survey or a batch was noted last. The next checkpoint compares the watermarks with that one.
     last_report: Report,
     /// What the next checkpoint must account for: deleted messages, and where the subscriber continues.
     pending: PendingRanges,
-    /// The marks as of the last checkpoint, advanced by the batches that this process has stored since.
-    cached_marks: Marks,
+    /// The watermarks as of the last checkpoint, advanced by the batches that this process has stored since.
+    cached_watermarks: Watermarks,
     /// Whether the broker is known to have positions, such as Kafka's offsets. Without them, no checkpoint is needed.
     has_positions: bool,
     /// Whether and where the subscription may be created, if it does not exist at the broker.
@@ -71,7 +72,7 @@ impl Tracker {
             broker: BrokerState::default(),
             last_report: Report::Batch,
             pending: PendingRanges::default(),
-            cached_marks: Marks::default(),
+            cached_watermarks: Watermarks::default(),
             has_positions: false,
             creation: Creation::new(),
         }
@@ -95,18 +96,19 @@ impl Tracker {
         self.pending.record_batch(coverage);
     }
 
-    /// Decides how the marks that a checkpoint has just read must change.
-    pub(super) fn propose(&self, all_marks: Marks) -> Proposal {
-        let input = Input { all_marks: &all_marks, names: &self.names, broker: &self.broker, pending: &self.pending };
+    /// Decides how the watermarks that a checkpoint has just read must change.
+    pub(super) fn propose(&self, all_watermarks: Watermarks) -> Proposal {
+        let input =
+            Input { all_watermarks: &all_watermarks, names: &self.names, broker: &self.broker, pending: &self.pending };
 
         let decision = match self.last_report {
-            // This also detects a recreated or truncated log, whose mark no longer fits the survey. But a mark that
-            // another process has moved since the survey may not fit either. The cached marks are older than the
-            // survey, so they tell the two cases apart.
-            Report::Survey => rule::decide_after_survey(&input, &self.cached_marks),
+            // This also detects a recreated or truncated log, whose watermark no longer fits the survey. But a
+            // watermark that another process has moved since the survey may not fit either. The cached watermarks are
+            // older than the survey, so they tell the two cases apart.
+            Report::Survey => rule::decide_after_survey(&input, &self.cached_watermarks),
             Report::Batch => rule::decide_before_batch(&input),
         };
-        Proposal { marks_as_read: all_marks, decision }
+        Proposal { watermarks_as_read: all_watermarks, decision }
     }
 
     /// Applies a proposal whose transaction has committed.
@@ -114,16 +116,16 @@ impl Tracker {
     /// A proposal has no decision if the last survey has proved to be out of date. The checkpoint has then written
     /// nothing, and the caller must survey again.
     pub(super) fn adopt(&mut self, proposal: Proposal) -> AfterCheckpoint {
-        // Do this even without a decision, so that the next survey is compared with marks from just before it.
-        self.cached_marks = proposal.marks_as_read;
+        // Do this even without a decision, so that the next survey is compared with watermarks from just before it.
+        self.cached_watermarks = proposal.watermarks_as_read;
 
         let Ok(Decision { revision, rewind_positions, creation_positions }) = proposal.decision else {
             return AfterCheckpoint::StaleSurvey;
         };
 
-        // The revision is what the checkpoint has written to the database. Repeat that on the cached marks.
-        for changed_mark in revision.marks {
-            upsert(&mut self.cached_marks, changed_mark);
+        // The revision is what the checkpoint has written to the database. Repeat that on the cached watermarks.
+        for changed_watermark in revision.watermarks {
+            upsert(&mut self.cached_watermarks, changed_watermark);
         }
 
         // The checkpoint has recorded these. The rest of `pending` is replaced by the next survey or batch.
@@ -144,17 +146,19 @@ impl Tracker {
         batch_coverage::to_store(reported, self.logs())
     }
 
-    /// Advances the cached marks, as storing a batch has done in the database.
+    /// Advances the cached watermarks, as storing a batch has done in the database.
     pub(super) fn on_stored(&mut self, spans: &[Span]) {
-        for mark in self.cached_marks.rows.iter_mut().filter(|mark| mark.subscription == self.names.own) {
-            if let Some(span) = spans.iter().find(|span| span.partition == mark.partition) {
-                mark.stored_until = mark.stored_until.max(span.until);
+        for watermark in
+            self.cached_watermarks.rows.iter_mut().filter(|watermark| watermark.subscription == self.names.own)
+        {
+            if let Some(span) = spans.iter().find(|span| span.partition == watermark.partition) {
+                watermark.stored_until = watermark.stored_until.max(span.until);
             }
         }
     }
 
-    /// Whether a checkpoint must precede the next batch. Storing the batch could move a mark past the deleted messages,
-    /// and their loss would then never be recorded.
+    /// Whether a checkpoint must precede the next batch. Storing the batch could move a watermark past the deleted
+    /// messages, and their loss would then never be recorded.
     pub(super) const fn has_unrecorded_deletions(&self) -> bool {
         !self.pending.deletions.is_empty()
     }
@@ -183,9 +187,9 @@ impl Tracker {
 
     /// Returns the stored position of each partition. What other processes have stored shows only after a checkpoint.
     pub(super) fn positions(&self) -> BTreeMap<String, Position> {
-        // Of a partition's marks under the subscription's several names, the furthest one counts.
-        let marks = lineage::furthest_marks(&self.names, &self.cached_marks, self.logs());
-        marks.values().map(|mark| (mark.partition.clone(), mark.stored_until)).collect()
+        // Of a partition's watermarks under the subscription's several names, the furthest one counts.
+        let watermarks = lineage::furthest_watermarks(&self.names, &self.cached_watermarks, self.logs());
+        watermarks.values().map(|watermark| (watermark.partition.clone(), watermark.stored_until)).collect()
     }
 }
 
@@ -194,8 +198,10 @@ fn shows_positions(survey: &Progress) -> bool {
     !survey.logs.is_empty() || !survey.coverage.spans.is_empty() || survey.can_rewind
 }
 
-/// Adds a mark, in place of any with the same subscription and partition.
-fn upsert(marks: &mut Marks, mark: Mark) {
-    marks.rows.retain(|old| (&old.subscription, &old.partition) != (&mark.subscription, &mark.partition));
-    marks.rows.push(mark);
+/// Adds a watermark, in place of any with the same subscription and partition.
+fn upsert(watermarks: &mut Watermarks, watermark: Watermark) {
+    watermarks
+        .rows
+        .retain(|old| (&old.subscription, &old.partition) != (&watermark.subscription, &watermark.partition));
+    watermarks.rows.push(watermark);
 }

@@ -1,46 +1,47 @@
 //! Moves the stored position of one partition according to what the broker reports. No I/O.
 //!
-//! Every message before the mark was stored, or was jumped over. A `Jump` moves the mark over messages that were not
-//! stored. Operators see it as a gap, or as a possible gap.
+//! Every message before the watermark was stored, or was jumped over. A `Jump` moves the watermark over messages that
+//! were not stored. Operators see it as a gap, or as a possible gap.
 //!
 //! A database that restarts, fails over or is restored can lose commits whose messages were already acknowledged.
-//! Suppose that the mark falls back from 130 to 100 in this way, and the log ends at 150:
+//! Suppose that the watermark falls back from 130 to 100 in this way, and the log ends at 150:
 //!
-//! 1. The mark names the former database server, so it is unchecked: any later message may have been lost.
-//! 2. The next survey checks it. Only messages that exist by then can have been lost, so the mark gets 150 as its
+//! 1. The watermark names the former database server, so it is unchecked: any later message may have been lost.
+//! 2. The next survey checks it. Only messages that exist by then can have been lost, so the watermark gets 150 as its
 //!    `missing_until`, and names the current server.
-//! 3. The subscription would go on at 130. As long as the mark is below 150, it must rewind to the mark instead.
+//! 3. The subscription would go on at 130. As long as the watermark is below 150, it must rewind to the watermark
+//!    instead.
 
 use outbox_core::{Deletion, Log, Position, Span};
-use outbox_pg::unstable::{Jump, JumpKind, Mark};
+use outbox_pg::unstable::{Jump, JumpKind, Watermark};
 
 use super::log_change::LogChange;
 
-/// No database server has this name, so a mark with it is unchecked on every server.
+/// No database server has this name, so a watermark with it is unchecked on every server.
 const NO_SERVER: &str = "";
 
-/// One partition's mark, and the changes to it that are yet to be written to the database.
-pub(super) struct MarkDraft<'a> {
-    pub(super) mark: Mark,
+/// One partition's watermark, and the changes to it that are yet to be written to the database.
+pub(super) struct WatermarkDraft<'a> {
+    pub(super) watermark: Watermark,
     pub(super) jumps: Vec<Jump>,
-    /// Whether the mark has started again, because the log was recreated or truncated.
+    /// Whether the watermark has started again, because the log was recreated or truncated.
     pub(super) was_reset: bool,
     conditions: Conditions<'a>,
 }
 
-impl<'a> MarkDraft<'a> {
-    pub(super) const fn new(mark: Mark, conditions: Conditions<'a>) -> Self {
-        Self { mark, jumps: Vec::new(), was_reset: false, conditions }
+impl<'a> WatermarkDraft<'a> {
+    pub(super) const fn new(watermark: Watermark, conditions: Conditions<'a>) -> Self {
+        Self { watermark, jumps: Vec::new(), was_reset: false, conditions }
     }
 
-    /// Applies a survey of the log. `mark_before_survey` is the mark that this process knew before it asked the broker,
-    /// if it knew one.
+    /// Applies a survey of the log. `watermark_before_survey` is the watermark that this process knew before it asked
+    /// the broker, if it knew one.
     pub(super) fn apply_survey(
         &mut self,
         surveyed: &Log,
-        mark_before_survey: Option<&Mark>,
+        watermark_before_survey: Option<&Watermark>,
     ) -> Result<(), StaleSurvey> {
-        match LogChange::detect(&self.mark, mark_before_survey, surveyed) {
+        match LogChange::detect(&self.watermark, watermark_before_survey, surveyed) {
             LogChange::None => {}
             LogChange::Replaced { reset_to } => self.reset(reset_to),
             LogChange::Uncertain => return Err(StaleSurvey),
@@ -50,19 +51,19 @@ impl<'a> MarkDraft<'a> {
             self.set_log_identity(identity);
         }
 
-        // The mark is unchecked if the database server has changed, and also if it was reset above.
+        // The watermark is unchecked if the database server has changed, and also if it was reset above.
         if !self.is_checked() {
             self.set_checked(surveyed.end);
         }
         Ok(())
     }
 
-    /// Moves the mark to `position` in a log that was recreated or truncated.
+    /// Moves the watermark to `position` in a log that was recreated or truncated.
     fn reset(&mut self, position: Position) {
-        // The old log may have had messages after the mark.
+        // The old log may have had messages after the watermark.
         self.record_gap_of_unknown_range();
 
-        self.mark.stored_until = position;
+        self.watermark.stored_until = position;
         self.was_reset = true;
 
         // Acknowledgements for the old log may have moved the subscription past unread messages of the new one. As
@@ -70,43 +71,43 @@ impl<'a> MarkDraft<'a> {
         self.set_unchecked();
     }
 
-    /// Records a possible gap as an empty range at the mark.
+    /// Records a possible gap as an empty range at the watermark.
     pub(super) fn record_gap_of_unknown_range(&mut self) {
-        let from = self.mark.stored_until;
-        let partition = self.mark.partition.clone();
+        let from = self.watermark.stored_until;
+        let partition = self.watermark.partition.clone();
         self.jumps.push(Jump { partition, from, until: from, kind: JumpKind::PossibleGap });
     }
 
     fn set_log_identity(&mut self, identity: &str) {
-        self.mark.log = Some(identity.to_owned());
+        self.watermark.log = Some(identity.to_owned());
     }
 
     fn is_checked(&self) -> bool {
-        self.mark.server == self.conditions.current_server
+        self.watermark.server == self.conditions.current_server
     }
 
     /// Records that only messages before `log_end` can have been lost before the current database server took over.
     fn set_checked(&mut self, log_end: Position) {
-        self.mark.server = self.conditions.current_server.to_owned();
-        self.mark.missing_until = Some(log_end);
+        self.watermark.server = self.conditions.current_server.to_owned();
+        self.watermark.missing_until = Some(log_end);
     }
 
-    /// Treats the mark as after a failover: a subscription that is ahead of it must rewind.
+    /// Treats the watermark as after a failover: a subscription that is ahead of it must rewind.
     pub(super) fn set_unchecked(&mut self) {
-        self.mark.server = NO_SERVER.to_owned();
+        self.watermark.server = NO_SERVER.to_owned();
     }
 
-    /// Whether it is certain that the database has lost no acknowledged message after the mark.
+    /// Whether it is certain that the database has lost no acknowledged message after the watermark.
     fn is_known_complete(&self) -> bool {
-        self.is_checked() && self.mark.missing_until.is_none_or(|until| until <= self.mark.stored_until)
+        self.is_checked() && self.watermark.missing_until.is_none_or(|until| until <= self.watermark.stored_until)
     }
 
-    /// Moves the mark past messages that the broker has deleted.
+    /// Moves the watermark past messages that the broker has deleted.
     pub(super) fn apply_deletion(&mut self, deletion: &Deletion) {
-        match deletion.first_lost(Some(self.mark.stored_until)) {
+        match deletion.first_lost(Some(self.watermark.stored_until)) {
             // The messages from `first_lost` on were deleted unread.
             Some(first_lost) => {
-                // The subscription has already passed the range `mark..first_lost`, which is usually empty.
+                // The subscription has already passed the range `watermark..first_lost`, which is usually empty.
                 self.follow_subscription(first_lost);
 
                 // The range `first_lost..deletion.until` is lost.
@@ -114,25 +115,25 @@ impl<'a> MarkDraft<'a> {
                 self.jump_to(deletion.until, kind);
             }
             // No message is known to be lost. But the first batch will start after the deleted ones, and would seem to
-            // leave a gap if the mark stayed behind.
+            // leave a gap if the watermark stayed behind.
             None if precedes_first_batch(deletion) && self.is_known_complete() => self.advance_to(deletion.until),
             None => {}
         }
     }
 
-    /// Whether the messages between the mark and `span`, a range that has been read, must be received again.
+    /// Whether the messages between the watermark and `span`, a range that has been read, must be received again.
     pub(super) fn must_rewind(&self, span: &Span) -> bool {
-        span.from > self.mark.stored_until && !self.is_known_complete()
+        span.from > self.watermark.stored_until && !self.is_known_complete()
     }
 
-    /// Moves the mark to the end of a range that has been read and had no messages. A range with messages moves the
-    /// mark only in the statement that stores them.
+    /// Moves the watermark to the end of a range that has been read and had no messages. A range with messages moves
+    /// the watermark only in the statement that stores them.
     pub(super) fn resume_after(&mut self, span: &Span) {
         self.follow_subscription(span.from);
         self.advance_to(span.until);
     }
 
-    /// Moves the mark to a position that the subscription has reached. The messages in between are a possible gap,
+    /// Moves the watermark to a position that the subscription has reached. The messages in between are a possible gap,
     /// unless it is normal for the subscription to be ahead and the database cannot have lost them.
     fn follow_subscription(&mut self, position: Position) {
         if self.conditions.expects_subscription_ahead && self.is_known_complete() {
@@ -142,17 +143,17 @@ impl<'a> MarkDraft<'a> {
         }
     }
 
-    /// Moves the mark forward without recording a jump. Does nothing if the mark is already there.
+    /// Moves the watermark forward without recording a jump. Does nothing if the watermark is already there.
     fn advance_to(&mut self, until: Position) {
-        self.mark.stored_until = self.mark.stored_until.max(until);
+        self.watermark.stored_until = self.watermark.stored_until.max(until);
     }
 
-    /// Moves the mark forward, and records the jump. Does nothing if the mark is already there.
+    /// Moves the watermark forward, and records the jump. Does nothing if the watermark is already there.
     pub(super) fn jump_to(&mut self, until: Position, kind: JumpKind) {
-        let from = self.mark.stored_until;
+        let from = self.watermark.stored_until;
         if from < until {
-            self.jumps.push(Jump { partition: self.mark.partition.clone(), from, until, kind });
-            self.mark.stored_until = until;
+            self.jumps.push(Jump { partition: self.watermark.partition.clone(), from, until, kind });
+            self.watermark.stored_until = until;
         }
     }
 }
@@ -162,8 +163,8 @@ impl<'a> MarkDraft<'a> {
 pub(super) struct Conditions<'a> {
     /// Identifies the database server. It changes with every restart, failover and restore, and is never empty.
     pub(super) current_server: &'a str,
-    /// Whether it is normal for the subscription to be ahead of the mark. A broker that drops acknowledged messages
-    /// moves the subscription by itself.
+    /// Whether it is normal for the subscription to be ahead of the watermark. A broker that drops acknowledged
+    /// messages moves the subscription by itself.
     pub(super) expects_subscription_ahead: bool,
 }
 

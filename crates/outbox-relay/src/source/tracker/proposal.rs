@@ -1,7 +1,7 @@
 //! The result of a checkpoint.
 
 use outbox_core::Position;
-use outbox_pg::unstable::{Jump, Marks, Revision};
+use outbox_pg::unstable::{Jump, Revision, Watermarks};
 
 use super::partition::StaleSurvey;
 use super::rule::Decision;
@@ -9,13 +9,13 @@ use super::rule::Decision;
 /// What a checkpoint is about to write. The tracker adopts it only once the transaction has committed.
 #[derive(Debug)]
 pub(in crate::source) struct Proposal {
-    pub(super) marks_as_read: Marks,
+    pub(super) watermarks_as_read: Watermarks,
     /// If what is known about the broker is out of date, the checkpoint commits without changing anything.
     pub(super) decision: Result<Decision, StaleSurvey>,
 }
 
 impl Proposal {
-    /// Returns the marks and jumps to write.
+    /// Returns the watermarks and jumps to write.
     pub(in crate::source) fn revision(&self) -> Revision {
         match &self.decision {
             Ok(decision) => decision.revision.clone(),
@@ -23,7 +23,8 @@ impl Proposal {
         }
     }
 
-    /// Returns the ranges that the marks jump over although their messages were not stored. Operators see them as gaps.
+    /// Returns the ranges that the watermarks jump over although their messages were not stored. Operators see them as
+    /// gaps.
     pub(in crate::source) fn jumps(&self) -> &[Jump] {
         match &self.decision {
             Ok(decision) => &decision.revision.jumps,

@@ -11,14 +11,14 @@ const SERVER: &str = "primary";
 /// A tracker, and the tables that its checkpoints write.
 struct Consumer {
     tracker: Tracker,
-    marks: Marks,
+    watermarks: Watermarks,
     jumps: Vec<Jump>,
 }
 
 impl Consumer {
-    /// The database has one mark, which is a position in the log `first`.
-    fn with_mark(subscription: &str, stored_until: u64) -> Self {
-        let mark = Mark {
+    /// The database has one watermark, which is a position in the log `first`.
+    fn with_watermark(subscription: &str, stored_until: u64) -> Self {
+        let watermark = Watermark {
             subscription: subscription.to_owned(),
             partition: "0".to_owned(),
             stored_until: Position::new(stored_until),
@@ -28,22 +28,22 @@ impl Consumer {
         };
         Self {
             tracker: Tracker::new(SubscriptionNames { own: OWN.to_owned(), configured: vec![OWN.to_owned()] }),
-            marks: Marks { rows: vec![mark], server: SERVER.to_owned() },
+            watermarks: Watermarks { rows: vec![watermark], server: SERVER.to_owned() },
             jumps: Vec::new(),
         }
     }
 
     fn checkpoint(&mut self) -> AfterCheckpoint {
-        let proposal = self.tracker.propose(self.marks.clone());
+        let proposal = self.tracker.propose(self.watermarks.clone());
         let revision = proposal.revision();
-        for mark in revision.marks {
-            upsert(&mut self.marks, mark);
+        for watermark in revision.watermarks {
+            upsert(&mut self.watermarks, watermark);
         }
         self.jumps.extend(revision.jumps);
         self.tracker.adopt(proposal)
     }
 
-    /// The first survey of a process is stale, because it knew no marks before it.
+    /// The first survey of a process is stale, because it knew no watermarks before it.
     fn survey(&mut self, survey: &Progress) {
         self.tracker.on_survey(survey);
         assert!(self.tracker.has_positions());
@@ -57,7 +57,13 @@ impl Consumer {
     }
 
     fn stored_until(&self, subscription: &str) -> u64 {
-        self.marks.rows.iter().find(|mark| mark.subscription == subscription).unwrap().stored_until.number()
+        self.watermarks
+            .rows
+            .iter()
+            .find(|watermark| watermark.subscription == subscription)
+            .unwrap()
+            .stored_until
+            .number()
     }
 
     fn jump_kinds(&self) -> Vec<JumpKind> {
@@ -84,7 +90,7 @@ fn span(from: u64, until: u64) -> Span {
 
 #[test]
 fn forgotten_subscription_is_created_only_at_a_position_that_was_just_checked() {
-    let mut consumer = Consumer::with_mark(OWN, 5);
+    let mut consumer = Consumer::with_watermark(OWN, 5);
     assert_eq!(consumer.tracker.take_creation_policy(), Start::Deferred);
 
     let survey = survey_of("first", 9, Cursor::Missing(Position::new(9)));
@@ -95,9 +101,9 @@ fn forgotten_subscription_is_created_only_at_a_position_that_was_just_checked() 
 }
 
 #[test]
-fn renamed_group_starts_at_the_former_mark_only_in_the_same_log() {
+fn renamed_group_starts_at_the_former_watermark_only_in_the_same_log() {
     for (identity, expected) in [("first", 5), ("second", 0)] {
-        let mut consumer = Consumer::with_mark("group `invoices` of topic `orders` at here", 5);
+        let mut consumer = Consumer::with_watermark("group `invoices` of topic `orders` at here", 5);
 
         let survey = survey_of(identity, 9, Cursor::Missing(Position::new(0)));
         consumer.survey(&survey);
@@ -109,9 +115,9 @@ fn renamed_group_starts_at_the_former_mark_only_in_the_same_log() {
 }
 
 #[test]
-fn added_group_does_not_start_at_the_mark_of_another_that_is_still_configured() {
+fn added_group_does_not_start_at_the_watermark_of_another_that_is_still_configured() {
     let other = "group `invoices` of topic `orders` at here";
-    let mut consumer = Consumer::with_mark(other, 5);
+    let mut consumer = Consumer::with_watermark(other, 5);
     let configured = vec![other.to_owned(), OWN.to_owned()];
     consumer.tracker = Tracker::new(SubscriptionNames { own: OWN.to_owned(), configured });
 
@@ -121,22 +127,22 @@ fn added_group_does_not_start_at_the_mark_of_another_that_is_still_configured() 
     assert_eq!(consumer.tracker.take_creation_policy(), Start::At(vec![(survey.logs[0].clone(), Position::new(0))]));
 }
 
-/// Without that mark, the messages would be skipped unnoticed if the broker forgot the subscription at once.
+/// Without that watermark, the messages would be skipped unnoticed if the broker forgot the subscription at once.
 #[test]
-fn first_subscription_to_an_empty_log_has_a_mark_before_it_is_created() {
-    let mut consumer = Consumer::with_mark(OWN, 0);
-    consumer.marks.rows.clear();
+fn first_subscription_to_an_empty_log_has_a_watermark_before_it_is_created() {
+    let mut consumer = Consumer::with_watermark(OWN, 0);
+    consumer.watermarks.rows.clear();
 
     consumer.survey(&survey_of("first", 0, Cursor::Missing(Position::new(0))));
 
-    assert_eq!(consumer.marks.rows.len(), 1);
+    assert_eq!(consumer.watermarks.rows.len(), 1);
     assert_eq!(consumer.stored_until(OWN), 0);
 }
 
-/// A mark that stayed beyond the end would claim the log's next messages before they are stored.
+/// A watermark that stayed beyond the end would claim the log's next messages before they are stored.
 #[test]
-fn mark_goes_back_into_the_truncated_log_of_a_custom_subscriber() {
-    let mut consumer = Consumer::with_mark(OWN, 9);
+fn watermark_goes_back_into_the_truncated_log_of_a_custom_subscriber() {
+    let mut consumer = Consumer::with_watermark(OWN, 9);
     let mut survey = Progress::default();
     survey.can_rewind = true;
     survey.coverage.spans.push(span(2, 2).with_end(Position::new(4)));
@@ -149,7 +155,7 @@ fn mark_goes_back_into_the_truncated_log_of_a_custom_subscriber() {
 
 #[test]
 fn recreated_log_resets_a_renamed_subscription_only_once() {
-    let mut consumer = Consumer::with_mark("group `billing` of topic `orders,refunds` at here", 9);
+    let mut consumer = Consumer::with_watermark("group `billing` of topic `orders,refunds` at here", 9);
     let survey = survey_of("second", 3, Cursor::At(Position::new(0)));
 
     consumer.survey(&survey);
@@ -160,9 +166,9 @@ fn recreated_log_resets_a_renamed_subscription_only_once() {
 }
 
 #[test]
-fn group_of_the_same_name_on_another_broker_keeps_its_own_mark() {
+fn group_of_the_same_name_on_another_broker_keeps_its_own_watermark() {
     let other = "group `billing` of topic `orders` at elsewhere";
-    let mut consumer = Consumer::with_mark(other, 9);
+    let mut consumer = Consumer::with_watermark(other, 9);
 
     consumer.survey(&survey_of("second", 3, Cursor::Missing(Position::new(3))));
 
@@ -171,31 +177,31 @@ fn group_of_the_same_name_on_another_broker_keeps_its_own_mark() {
 }
 
 #[test]
-fn without_log_identities_a_mark_from_another_address_counts_only_if_the_group_has_reached_it() {
+fn without_log_identities_a_watermark_from_another_address_counts_only_if_the_group_has_reached_it() {
     let other = "group `billing` of topic `orders` at elsewhere";
     let start = Position::new(0);
     for (cursor, expected) in [(Cursor::Missing(start), 0), (Cursor::At(start), 0), (Cursor::At(Position::new(5)), 5)] {
-        let mut consumer = Consumer::with_mark(other, 5);
-        consumer.marks.rows[0].log = None;
+        let mut consumer = Consumer::with_watermark(other, 5);
+        consumer.watermarks.rows[0].log = None;
         let mut survey = survey_of("", 9, cursor);
         survey.logs[0].identity = None;
 
         consumer.survey(&survey);
         assert_eq!(consumer.stored_until(OWN), expected);
 
-        // The answer stands once the group has passed the mark.
+        // The answer stands once the group has passed the watermark.
         survey.logs[0].cursor = Cursor::At(Position::new(9));
         consumer.survey(&survey);
         assert_eq!(consumer.stored_until(OWN), expected);
-        assert_eq!(continues(OWN, other, &consumer.marks.rows), expected == 5);
+        assert_eq!(continues(OWN, other, &consumer.watermarks.rows), expected == 5);
         assert_eq!(consumer.jump_kinds(), []);
     }
 }
 
 #[test]
-fn mark_without_a_log_identity_does_not_place_a_new_group_on_another_broker() {
-    let mut consumer = Consumer::with_mark("group `billing` of topic `orders` at elsewhere", 5);
-    consumer.marks.rows[0].log = None;
+fn watermark_without_a_log_identity_does_not_place_a_new_group_on_another_broker() {
+    let mut consumer = Consumer::with_watermark("group `billing` of topic `orders` at elsewhere", 5);
+    consumer.watermarks.rows[0].log = None;
 
     let survey = survey_of("second", 9, Cursor::Missing(Position::new(0)));
     consumer.survey(&survey);
@@ -204,11 +210,11 @@ fn mark_without_a_log_identity_does_not_place_a_new_group_on_another_broker() {
 }
 
 #[test]
-fn restored_mark_from_another_address_is_a_possible_gap_unless_the_group_is_exactly_there() {
+fn restored_watermark_from_another_address_is_a_possible_gap_unless_the_group_is_exactly_there() {
     for (next, expected) in [(5, Vec::new()), (9, vec![JumpKind::PossibleGap])] {
-        let mut consumer = Consumer::with_mark("group `billing` of topic `orders` at elsewhere", 5);
-        consumer.marks.rows[0].log = None;
-        consumer.marks.server = "restored".to_owned();
+        let mut consumer = Consumer::with_watermark("group `billing` of topic `orders` at elsewhere", 5);
+        consumer.watermarks.rows[0].log = None;
+        consumer.watermarks.server = "restored".to_owned();
         let mut survey = survey_of("", 9, Cursor::At(Position::new(next)));
         survey.logs[0].identity = None;
 
@@ -220,10 +226,10 @@ fn restored_mark_from_another_address_is_a_possible_gap_unless_the_group_is_exac
     }
 }
 
-/// The database refuses a batch that starts beyond the mark, so the consumer would otherwise stop.
+/// The database refuses a batch that starts beyond the watermark, so the consumer would otherwise stop.
 #[test]
-fn mark_follows_a_broker_that_drops_acknowledged_messages() {
-    let mut consumer = Consumer::with_mark(OWN, 2);
+fn watermark_follows_a_broker_that_drops_acknowledged_messages() {
+    let mut consumer = Consumer::with_watermark(OWN, 2);
     consumer.survey(&survey_of("first", 7, Cursor::At(Position::new(2))));
 
     let mut batch = Coverage::default();

@@ -5,7 +5,7 @@ use uuid::Uuid;
 
 /// How far one partition of a subscription is accounted for.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Mark {
+pub struct Watermark {
     /// The name of the subscription.
     pub subscription: String,
     /// The broker's name for the partition.
@@ -20,11 +20,11 @@ pub struct Mark {
     pub missing_until: Option<Position>,
 }
 
-/// The marks of all of a consumer's subscriptions, including former ones.
+/// The watermarks of all of a consumer's subscriptions, including former ones.
 #[derive(Debug, Clone, Default)]
-pub struct Marks {
+pub struct Watermarks {
     /// One for each partition of each subscription.
-    pub rows: Vec<Mark>,
+    pub rows: Vec<Watermark>,
     /// Changes with every restart, failover and restore.
     pub server: String,
 }
@@ -55,7 +55,7 @@ pub enum JumpKind {
 #[derive(Debug, Clone, Default)]
 pub struct Revision {
     /// The rows to write.
-    pub marks: Vec<Mark>,
+    pub watermarks: Vec<Watermark>,
     /// The ranges to record as gaps.
     pub jumps: Vec<Jump>,
 }
