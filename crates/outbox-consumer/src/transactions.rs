@@ -21,7 +21,7 @@ use tokio::time::{Instant, sleep};
 const SPARE_LIFETIME: Duration = Duration::from_millis(20);
 
 /// If a transaction is wanted this soon after a commit, the consumer is busy, and another will probably follow.
-const BUSY_GAP: Duration = Duration::from_millis(5);
+const BUSY_INTERVAL: Duration = Duration::from_millis(5);
 
 /// The handlers' pool, and the spare transactions on its connections.
 pub(crate) struct Transactions {
@@ -47,7 +47,7 @@ impl Transactions {
                 return Ok((spare.tx, spare.info));
             }
 
-            state.committed_at.is_some_and(|at| at.elapsed() < BUSY_GAP)
+            state.committed_at.is_some_and(|at| at.elapsed() < BUSY_INTERVAL)
         };
 
         let (tx, host) = self.pool.begin_limited(server_timeout).await?;

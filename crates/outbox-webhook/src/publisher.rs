@@ -26,7 +26,7 @@ use parking_lot::Mutex;
 use tokio::sync::{Semaphore, SemaphorePermit};
 use tokio::time::{Instant, timeout, timeout_at};
 
-use crate::auth::{Token, TokenSource};
+use crate::auth::{Token, TokenProvider};
 use crate::batch::{Batch, BatchSizes, Sent};
 use crate::config::{ConnectionSettings, RequestSettings, Responses, WebhookConfig};
 use crate::connection::Connector;
@@ -53,8 +53,8 @@ pub struct WebhookPublisher {
     encoding: EncodeSettings,
     /// The signing keys. `None` if requests are not signed.
     keys: Option<Keys>,
-    /// The source of OAuth tokens. `None` without OAuth.
-    tokens: Option<TokenSource>,
+    /// The provider of OAuth tokens. `None` without OAuth.
+    tokens: Option<TokenProvider>,
     /// The topic of every event, if the URL has no placeholders.
     static_topic: Option<String>,
     /// `None` if the application supplied the HTTP client.
@@ -112,7 +112,7 @@ impl WebhookPublisher {
         request_settings: RequestSettings,
         client: Client<C, Full<Bytes>>,
         connector: Option<Connector>,
-        tokens: Option<TokenSource>,
+        tokens: Option<TokenProvider>,
     ) -> Self
     where
         C: Connect + Clone + Send + Sync + 'static,

@@ -17,12 +17,12 @@ use tokio_rustls::rustls::{ClientConfig, SignatureScheme};
 const RELOAD_INTERVAL: Duration = Duration::from_secs(60);
 
 /// Loads the TLS files on demand, so that creating a publisher needs no I/O.
-pub(crate) struct TlsSource {
+pub(crate) struct TlsLoader {
     files: Files,
     cached: Mutex<Option<Cached>>,
 }
 
-impl TlsSource {
+impl TlsLoader {
     pub(crate) fn new(files: Files) -> Self {
         Self { files, cached: Mutex::default() }
     }

@@ -1,7 +1,7 @@
 //! Decides which topics can be published to without first asking the cluster for their partition count.
 //!
 //! To add partitions safely, an operator pauses the route, adds them, and waits 5 s before resuming. The first record
-//! after that pause must use the new count. A topic that has been neither used nor verified for [`MAX_GAP`] may have
+//! after that pause must use the new count. A topic that has been neither used nor verified for [`MAX_PAUSE`] may have
 //! been paused, so it is looked up again. A topic in continuous use has not been paused, and keeps its cached count
 //! even while the background requests that verify it fail.
 
@@ -11,7 +11,7 @@ use std::time::Duration;
 use tokio::time::Instant;
 
 /// How long a partition count is trusted after its last use or verification.
-const MAX_GAP: Duration = Duration::from_secs(4);
+const MAX_PAUSE: Duration = Duration::from_secs(4);
 /// How long an unused topic is still refreshed.
 const MAX_IDLE: Duration = Duration::from_secs(60);
 /// The set is cleared when it holds this many topics.
@@ -35,8 +35,8 @@ impl VerifiedTopics {
     pub(super) fn use_if_verified(&mut self, topic: &str, now: Instant) -> bool {
         let Some(entry) = self.entries.get_mut(topic) else { return false };
 
-        let gap = now - entry.used_at.max(entry.verified_at);
-        if gap >= MAX_GAP {
+        let pause = now - entry.used_at.max(entry.verified_at);
+        if pause >= MAX_PAUSE {
             return false;
         }
 

@@ -26,11 +26,11 @@ use crate::error::unavailable;
 
 /// Holds the current session and opens a new one when necessary.
 pub(crate) struct ConnectionManager {
-    source: ClientSource,
+    origin: ClientOrigin,
     state: Mutex<ManagerState>,
 }
 
-enum ClientSource {
+enum ClientOrigin {
     /// Each session gets a new client, which connects with these parameters.
     Own(ConnectParams),
     /// The application supplied this client, and the publisher cannot open another connection.
@@ -51,11 +51,11 @@ struct Failure {
 
 impl ConnectionManager {
     pub(crate) fn new(params: ConnectParams) -> Self {
-        Self { source: ClientSource::Own(params), state: Mutex::default() }
+        Self { origin: ClientOrigin::Own(params), state: Mutex::default() }
     }
 
     pub(crate) fn from_client(client: Client) -> Self {
-        Self { source: ClientSource::Supplied(client), state: Mutex::default() }
+        Self { origin: ClientOrigin::Supplied(client), state: Mutex::default() }
     }
 
     /// Returns the current session, connecting if necessary. Concurrent callers share one connection attempt.
@@ -95,9 +95,9 @@ impl ConnectionManager {
         }
 
         state.session = None;
-        let session = match &self.source {
-            ClientSource::Own(params) => connect::open(params, config).await?,
-            ClientSource::Supplied(client) => connect::open_with_client(client.clone(), config).await?,
+        let session = match &self.origin {
+            ClientOrigin::Own(params) => connect::open(params, config).await?,
+            ClientOrigin::Supplied(client) => connect::open_with_client(client.clone(), config).await?,
         };
 
         let session = Arc::new(session);
@@ -108,7 +108,7 @@ impl ConnectionManager {
     /// Handles a client that did not reconnect in time, and returns the error for the caller.
     fn on_reconnect_timeout(&self, session: &Session, config: &NatsConfig) -> PublishError {
         // End the session so that the next call opens a new one. A supplied client keeps reconnecting by itself.
-        if matches!(self.source, ClientSource::Own(_)) {
+        if matches!(self.origin, ClientOrigin::Own(_)) {
             session.abandon();
         }
 

@@ -6,7 +6,7 @@ use super::reread::{Reread, SeqRange};
 
 /// Consecutive messages of the subscription.
 pub(super) struct Batch {
-    pub(super) source: Source,
+    pub(super) kind: BatchKind,
     pub(super) messages: Vec<Pulled>,
     /// The stream sequences that the batch covers, including those that are deleted or filtered out. `None` if the
     /// reader made no progress.
@@ -19,8 +19,8 @@ pub(super) struct Batch {
 
 impl Batch {
     /// Returns a batch that has no messages and covers no sequences.
-    pub(super) const fn empty(source: Source) -> Self {
-        Self { source, messages: Vec::new(), range: None, consumer_created_at: String::new(), has_rival: false }
+    pub(super) const fn empty(kind: BatchKind) -> Self {
+        Self { kind, messages: Vec::new(), range: None, consumer_created_at: String::new(), has_rival: false }
     }
 
     /// Makes a batch from a pull that asked for `requested` messages, and that covers `range` without a gap.
@@ -34,31 +34,31 @@ impl Batch {
         // reports that none remain.
         let drains_consumer = messages.len() < requested && messages.last().is_some_and(|last| last.remaining == 0);
 
-        let source = Source::Pull { drains_consumer };
-        Self { source, messages, range: Some(range), consumer_created_at, has_rival: false }
+        let kind = BatchKind::Pull { drains_consumer };
+        Self { kind, messages, range: Some(range), consumer_created_at, has_rival: false }
     }
 
     /// Makes a batch from messages that were read from the stream, at the start of the range `requested`.
-    pub(super) fn reread(source: Source, read: Reread, requested: SeqRange, info: &ConsumerInfo) -> Self {
+    pub(super) fn reread(kind: BatchKind, read: Reread, requested: SeqRange, info: &ConsumerInfo) -> Self {
         let Reread { messages, through } = read;
         let after = requested.after;
         let range = if through > after { Some(SeqRange { after, through }) } else { None };
-        Self { source, messages, range, consumer_created_at: info.created.clone(), has_rival: false }
+        Self { kind, messages, range, consumer_created_at: info.created.clone(), has_rival: false }
     }
 
     /// Whether the consumer is known to have had no further message.
     pub(super) const fn drains_consumer(&self) -> bool {
-        match self.source {
-            Source::Pull { drains_consumer } => drains_consumer,
-            Source::EmptyPull => true,
-            Source::CatchUp | Source::Rewind => false,
+        match self.kind {
+            BatchKind::Pull { drains_consumer } => drains_consumer,
+            BatchKind::EmptyPull => true,
+            BatchKind::CatchUp | BatchKind::Rewind => false,
         }
     }
 }
 
 /// Where a batch comes from.
 #[derive(Clone, Copy, PartialEq, Eq)]
-pub(super) enum Source {
+pub(super) enum BatchKind {
     /// The consumer has delivered the messages.
     Pull { drains_consumer: bool },
     /// The consumer had nothing to deliver.

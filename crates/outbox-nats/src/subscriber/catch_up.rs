@@ -5,7 +5,7 @@
 use outbox_core::SubscribeError;
 
 use super::api::Api;
-use super::batch::{Batch, Source};
+use super::batch::{Batch, BatchKind};
 use super::consumer::ConsumerInfo;
 use super::durable;
 use super::mode::Mode;
@@ -52,10 +52,10 @@ impl CatchUp {
 
     /// Reads the first messages that have not been returned yet. The application must have stored the earlier batches.
     pub(super) async fn next_batch(&self, api: &Api<'_>, max: usize) -> Result<Batch, SubscribeError> {
-        let Some(remaining) = self.pending.remaining(&self.info) else { return Ok(Batch::empty(Source::CatchUp)) };
+        let Some(remaining) = self.pending.remaining(&self.info) else { return Ok(Batch::empty(BatchKind::CatchUp)) };
 
         let read = reread(api, &self.info, remaining, max, self.pending.method).await?;
-        Ok(Batch::reread(Source::CatchUp, read, remaining, &self.info))
+        Ok(Batch::reread(BatchKind::CatchUp, read, remaining, &self.info))
     }
 }
 

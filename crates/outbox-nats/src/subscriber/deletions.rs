@@ -10,7 +10,7 @@ use outbox_core::{Deletion, Position, SubscribeError};
 use tokio::time::Instant;
 
 use super::api::Api;
-use super::batch::{Batch, Source};
+use super::batch::{Batch, BatchKind};
 use super::consumer::ConsumerInfo;
 use super::observation::Observation;
 use super::reread::SeqRange;
@@ -87,7 +87,7 @@ impl DeletionDetector {
         }
 
         let Some(stream) = lookup.snapshot_if_permitted(api).await? else { return Ok(None) };
-        if batch.source == Source::Rewind {
+        if batch.kind == BatchKind::Rewind {
             return Ok(stream.deletion_in_rewind(gap.start, gap.end));
         }
 
@@ -98,9 +98,9 @@ impl DeletionDetector {
 
     /// Returns the sequences from the one that was expected next up to the batch's first message.
     fn gap_before(&self, batch: &Batch, range: SeqRange) -> Range<u64> {
-        let expected_seq = match batch.source {
+        let expected_seq = match batch.kind {
             // A rewind has gone back to the start of the range.
-            Source::Rewind => range.after + 1,
+            BatchKind::Rewind => range.after + 1,
             _ => self.next_unread.unwrap_or(FIRST_SEQ),
         };
 

@@ -5,7 +5,7 @@
 
 use outbox_core::SubscribeError;
 
-use super::batch::{Batch, Source};
+use super::batch::{Batch, BatchKind};
 use super::reread::Method;
 
 /// How one batch is read.
@@ -34,7 +34,7 @@ impl Mode {
             Err(_) if self == Self::Recover => Self::Normal,
             Err(_) => Self::Recover,
             // An empty pull returns before it checks the consumer, so the next batch must do that.
-            Ok(batch) if self == Self::CheckConsumer && batch.source == Source::EmptyPull => Self::CheckConsumer,
+            Ok(batch) if self == Self::CheckConsumer && batch.kind == BatchKind::EmptyPull => Self::CheckConsumer,
             Ok(_) => Self::Normal,
         }
     }

@@ -5,7 +5,7 @@
 //! them are stored. Every message up to the consumer's floor is therefore stored.
 //!
 //! The server hands out new messages even while earlier ones are unacknowledged, so a pull can skip messages. A batch
-//! therefore comes from the first of these sources that applies:
+//! therefore comes from the first of these reads that applies:
 //!
 //! 1. A rewind reads the stream below the floor again, because the application has lost those messages.
 //! 2. A catch-up reads skipped messages from the stream. If the floor is 10 and a pull returns 14 and 15, the reader
@@ -20,7 +20,7 @@ use outbox_core::SubscribeError;
 
 use super::ack::{AckTarget, Acknowledged, Confirmation, LastAck};
 use super::api::Api;
-use super::batch::{Batch, Source};
+use super::batch::{Batch, BatchKind};
 use super::catch_up::CatchUp;
 use super::gap::{PullCheck, Verdict, check_pull};
 use super::mode::Mode;
@@ -124,14 +124,14 @@ impl Reader {
         // Take the request out, so that it is used up even if this call is cancelled.
         let mode = mem::replace(&mut self.next_mode, Mode::Normal);
         // The future is large, so box it.
-        let result = Box::pin(self.read_from_first_source(api, max, mode)).await;
+        let result = Box::pin(self.read_next_batch(api, max, mode)).await;
 
         self.next_mode = mode.for_next_batch(&result);
         result
     }
 
-    /// Reads from the first source that applies: a rewind, a catch-up or a pull.
-    async fn read_from_first_source(&mut self, api: &Api<'_>, max: usize, mode: Mode) -> Result<Batch, SubscribeError> {
+    /// Does the first read that applies: a rewind, a catch-up or a pull.
+    async fn read_next_batch(&mut self, api: &Api<'_>, max: usize, mode: Mode) -> Result<Batch, SubscribeError> {
         if let Some(rewind) = &mut self.rewind {
             let consumer_info = durable::ensure(api).await?;
             if !rewind.has_reached_floor(&consumer_info) {
@@ -163,9 +163,9 @@ impl Reader {
         messages.sort_by_key(|pulled| pulled.stream_seq);
         messages.dedup_by_key(|pulled| pulled.stream_seq);
 
-        let Some(last) = messages.last() else { return Ok(Batch::empty(Source::EmptyPull)) };
+        let Some(last) = messages.last() else { return Ok(Batch::empty(BatchKind::EmptyPull)) };
         // This needs only the reply subject, which every pulled message has.
-        let Some(ack_target) = AckTarget::of(last) else { return Ok(Batch::empty(Source::EmptyPull)) };
+        let Some(ack_target) = AckTarget::of(last) else { return Ok(Batch::empty(BatchKind::EmptyPull)) };
 
         // An acknowledgement is evidence only for the pull that directly follows it.
         let last_ack = self.last_ack.take();

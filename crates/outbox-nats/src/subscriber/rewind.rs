@@ -5,7 +5,7 @@
 use outbox_core::SubscribeError;
 
 use super::api::Api;
-use super::batch::{Batch, Source};
+use super::batch::{Batch, BatchKind};
 use super::consumer::ConsumerInfo;
 use super::reread::{Method, SeqRange, reread};
 
@@ -37,7 +37,7 @@ impl Rewind {
     ) -> Result<Batch, SubscribeError> {
         let remaining = SeqRange { after: self.stored_through, through: info.ack_floor.stream_seq };
         let read = reread(api, info, remaining, max, method).await?;
-        let batch = Batch::reread(Source::Rewind, read, remaining, info);
+        let batch = Batch::reread(BatchKind::Rewind, read, remaining, info);
 
         self.returned_through = batch.range.map_or(self.stored_through, |covered| covered.through);
         Ok(batch)

@@ -158,9 +158,9 @@ mod tests {
     fn rate_estimate_adapts_within_a_few_notifications() {
         let (mut rate, mut now) = (NotifyRate::default(), Instant::now());
         rate.start_measuring(now);
-        let mut until = |gap, low| {
+        let mut until = |interval, low| {
             (1..).find(|_| {
-                now += Duration::from_millis(gap);
+                now += Duration::from_millis(interval);
                 rate.record_commit_if_new(now, None, 1);
                 rate.is_low() == low
             })
@@ -173,11 +173,11 @@ mod tests {
 
     #[test]
     fn same_notification_rate_counts_as_low_with_few_routes_and_as_high_with_many() {
-        let after = |gap, routes| {
+        let after = |interval, routes| {
             let (mut rate, started) = (NotifyRate::default(), Instant::now());
             rate.start_measuring(started);
             for number in 1..=40 {
-                rate.record_commit_if_new(started + Duration::from_millis(gap) * number, None, routes);
+                rate.record_commit_if_new(started + Duration::from_millis(interval) * number, None, routes);
             }
             rate.is_low()
         };
@@ -229,10 +229,10 @@ mod tests {
     #[test]
     fn notification_rate_counts_as_high_after_repeated_doorbell_lock_conflicts() {
         let mut rate = NotifyRate::default();
-        let tries = (1..).find(|_| {
+        let conflicts = (1..).find(|_| {
             rate.record_lock_conflict();
             !rate.is_low()
         });
-        assert_eq!(tries, Some(11));
+        assert_eq!(conflicts, Some(11));
     }
 }

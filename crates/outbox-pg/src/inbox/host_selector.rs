@@ -37,7 +37,7 @@ type Begun = (PgTransaction<'static>, Arc<HandlerHost>);
 /// Keeps the current host, and replaces it after a failure.
 #[derive(Debug)]
 pub(super) struct HostSelector {
-    source: PoolSource,
+    origin: PoolOrigin,
     /// The host for new transactions. It stays locked while one is selected, so that the handlers share the result.
     current: Mutex<Option<Arc<HandlerHost>>>,
     /// Says when an address check is due, and makes it.
@@ -47,9 +47,9 @@ pub(super) struct HostSelector {
 }
 
 impl HostSelector {
-    pub(super) fn new(source: PoolSource) -> Self {
+    pub(super) fn new(origin: PoolOrigin) -> Self {
         Self {
-            source,
+            origin,
             current: Mutex::default(),
             address_check: Arc::new(CheckTimer::new()),
             last_busy: AtomicInstant::now(),
@@ -112,7 +112,7 @@ impl HostSelector {
     /// sqlx's own idle timeout is not enough. It uses its connections in turn, so after a burst, a trickle of events
     /// would keep all of them open.
     fn close_surplus(&self, pool: &PgPool) {
-        if !self.source.is_own() {
+        if !self.origin.is_own() {
             return;
         }
 
@@ -156,7 +156,7 @@ impl HostSelector {
     /// Marks `host` as failed if the address leads to another server. The check runs in the background, so that no
     /// handler waits for it.
     pub(super) fn start_address_check_if_due(&self, connector: &Arc<Connector>, host: &Arc<HandlerHost>) {
-        if !self.source.is_own() || !self.address_check.take_due() {
+        if !self.origin.is_own() || !self.address_check.take_due() {
             return;
         }
 
@@ -173,9 +173,9 @@ impl HostSelector {
     }
 
     async fn open_host(&self, connector: &Arc<Connector>) -> Result<HandlerHost, StoreError> {
-        let (size, inherited) = match &self.source {
-            PoolSource::Application(pool) => return HandlerHost::open(pool.clone()).await,
-            PoolSource::Own { size, inherited } => (*size, inherited),
+        let (size, inherited) = match &self.origin {
+            PoolOrigin::Application(pool) => return HandlerHost::open(pool.clone()).await,
+            PoolOrigin::Own { size, inherited } => (*size, inherited),
         };
 
         // This connection only shows which server works. The pool opens its own.
@@ -233,7 +233,7 @@ impl AtomicInstant {
 
 /// Where the hosts get their pools.
 #[derive(Debug)]
-pub(super) enum PoolSource {
+pub(super) enum PoolOrigin {
     /// Each host has a new pool with up to `size` connections. It has the hooks of `inherited`, such as
     /// `after_connect`.
     Own { size: u32, inherited: Option<Arc<PgPoolOptions>> },
@@ -242,7 +242,7 @@ pub(super) enum PoolSource {
     Application(PgPool),
 }
 
-impl PoolSource {
+impl PoolOrigin {
     const fn is_own(&self) -> bool {
         matches!(self, Self::Own { .. })
     }

@@ -13,7 +13,7 @@ use sqlx::pool::PoolConnection;
 use sqlx::{PgConnection, PgPool, PgTransaction, Postgres};
 
 use super::host::HandlerHost;
-use super::host_selector::{HostSelector, PoolSource};
+use super::host_selector::{HostSelector, PoolOrigin};
 use super::intake::IntakeConnections;
 use crate::db::connect::Connector;
 use crate::db::dedicated;
@@ -50,11 +50,11 @@ impl HandlerPool {
         statement_timeout: Duration,
     ) -> Result<Self, ConfigError> {
         let connector = database.validated_connector()?.with_purpose("handler");
-        let source = match application_pool {
-            Some(pool) => PoolSource::Application(pool),
-            None => PoolSource::Own { size, inherited: database.pool_options.clone() },
+        let origin = match application_pool {
+            Some(pool) => PoolOrigin::Application(pool),
+            None => PoolOrigin::Own { size, inherited: database.pool_options.clone() },
         };
-        Ok(Self::from_parts(connector, source, statement_timeout))
+        Ok(Self::from_parts(connector, origin, statement_timeout))
     }
 
     /// Like [`new`](Self::new), for the task that receives a consumer's messages, which mostly uses
@@ -64,11 +64,11 @@ impl HandlerPool {
     /// Fails if the connection string is invalid.
     pub fn for_intake(database: &PgConfig) -> Result<Self, ConfigError> {
         let connector = database.validated_connector()?.with_purpose("intake");
-        Ok(Self::from_parts(connector, PoolSource::Own { size: 1, inherited: None }, INTAKE_STATEMENT_TIMEOUT))
+        Ok(Self::from_parts(connector, PoolOrigin::Own { size: 1, inherited: None }, INTAKE_STATEMENT_TIMEOUT))
     }
 
-    fn from_parts(connector: Connector, source: PoolSource, statement_timeout: Duration) -> Self {
-        Self { hosts: HostSelector::new(source), intake: IntakeConnections::new(connector), statement_timeout }
+    fn from_parts(connector: Connector, origin: PoolOrigin, statement_timeout: Duration) -> Self {
+        Self { hosts: HostSelector::new(origin), intake: IntakeConnections::new(connector), statement_timeout }
     }
 
     /// Returns the connector that both parts use. [`borrow_from`](Self::borrow_from) replaces it.

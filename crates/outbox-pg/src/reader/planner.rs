@@ -363,7 +363,7 @@ mod tests {
     }
 
     #[test]
-    fn skipping_reads_use_the_long_range_only_to_cross_a_gap() {
+    fn skipping_reads_use_the_long_range_only_to_cross_unused_ids() {
         let now = Instant::now();
         let unwanted = Unwanted { keys: vec![7], above: 0 };
         let mut planner = Planner::new(now);

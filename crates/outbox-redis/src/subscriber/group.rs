@@ -123,12 +123,12 @@ impl<'a> Group<'a> {
 
     /// Reads the oldest pending entries, whichever subscriber received them first.
     pub(super) async fn read_pending(&self, max: usize) -> Result<Vec<Entry>, SubscribeError> {
-        self.read(Source::Pending, max).await
+        self.read(ReadKind::Pending, max).await
     }
 
     /// Waits up to [`BLOCK_TIME`] for entries that no subscriber has received, which makes them pending.
     pub(super) async fn read_new(&self, max: usize) -> Result<Vec<Entry>, SubscribeError> {
-        self.read(Source::New, max).await
+        self.read(ReadKind::New, max).await
     }
 
     /// Removes entries from the pending list. The server ignores those that are no longer on it.
@@ -139,14 +139,14 @@ impl<'a> Group<'a> {
     }
 
     /// Reads pages until there are `max` entries, at least [`MAX_RECEIVE_BYTES`], or no more entries.
-    async fn read(&self, source: Source, max: usize) -> Result<Vec<Entry>, SubscribeError> {
+    async fn read(&self, kind: ReadKind, max: usize) -> Result<Vec<Entry>, SubscribeError> {
         let mut batch: Vec<Entry> = Vec::new();
         let mut bytes = 0;
 
         while batch.len() < max && bytes < MAX_RECEIVE_BYTES {
             let previous = batch.last().map(|last| last.id);
             let count = PAGE.min(max - batch.len());
-            let page = self.read_page(source, previous, count).await?;
+            let page = self.read_page(kind, previous, count).await?;
 
             let is_last = page.len() < count;
             bytes += page.iter().map(Entry::size).sum::<usize>();
@@ -161,15 +161,15 @@ impl<'a> Group<'a> {
     /// Reads the page after the entry `previous`, or the first page of a batch.
     async fn read_page(
         &self,
-        source: Source,
+        kind: ReadKind,
         previous: Option<EntryId>,
         max: usize,
     ) -> Result<Vec<Entry>, SubscribeError> {
         // `>` asks for new entries. An ID asks for the pending entries after it.
-        let position = match (source, previous) {
-            (Source::New, _) => ">".to_owned(),
-            (Source::Pending, None) => "0".to_owned(),
-            (Source::Pending, Some(previous)) => previous.to_string(),
+        let position = match (kind, previous) {
+            (ReadKind::New, _) => ">".to_owned(),
+            (ReadKind::Pending, None) => "0".to_owned(),
+            (ReadKind::Pending, Some(previous)) => previous.to_string(),
         };
 
         let mut command = redis::cmd("XREADGROUP");
@@ -287,7 +287,7 @@ enum GroupStart {
 
 /// The entries that `XREADGROUP` reads.
 #[derive(Clone, Copy)]
-enum Source {
+enum ReadKind {
     Pending,
     New,
 }

@@ -2,7 +2,7 @@
 //!
 //! The server hands out new entries in stream order, and keeps them on the consumer group's pending list until they are
 //! acknowledged. The application has therefore stored every entry before the oldest pending one, and a batch that
-//! starts there has no gaps. A batch comes from the first of these sources that applies:
+//! starts there has no gaps. A batch comes from the first of these reads that applies:
 //!
 //! 1. A rewind reads acknowledged entries from the stream again, because the application has lost them.
 //! 2. The pending list holds entries that this or another subscriber has received and not acknowledged.

@@ -15,22 +15,22 @@ const MAX_BYTES: usize = 512;
 
 /// A secret with a redacting `Debug`.
 #[derive(Clone)]
-pub(crate) struct Token(Arc<Source>);
+pub(crate) struct Token(Arc<Supplier>);
 
 /// Returns the token's text, or the reason that there is none.
-type Source = dyn Fn() -> Result<String, String> + Send + Sync;
+type Supplier = dyn Fn() -> Result<String, String> + Send + Sync;
 
 impl Token {
     /// Validates the token. The error never quotes it.
     pub(crate) fn new(text: String) -> Result<Self, String> {
         Self::validate(&text)?;
-        Ok(Self::from_source(move || Ok(text.clone())))
+        Ok(Self::from_supplier(move || Ok(text.clone())))
     }
 
-    /// Calls `source` on each use, so that the token can be rotated. While it fails, no token is accepted. It must
+    /// Calls `supplier` on each use, so that the token can be rotated. While it fails, no token is accepted. It must
     /// [validate](Self::validate) its text.
-    pub(crate) fn from_source(source: impl Fn() -> Result<String, String> + Send + Sync + 'static) -> Self {
-        Self(Arc::new(source))
+    pub(crate) fn from_supplier(supplier: impl Fn() -> Result<String, String> + Send + Sync + 'static) -> Self {
+        Self(Arc::new(supplier))
     }
 
     /// Checks that a text can be a token. The error never quotes it.
@@ -54,7 +54,7 @@ impl Token {
         self.current().is_ok_and(|text| text.as_bytes().ct_eq(offered).into())
     }
 
-    /// Signs the claims of a console session; `None` while the source fails.
+    /// Signs the claims of a console session; `None` while the supplier fails.
     pub(crate) fn sign(&self, claims: &str) -> Option<Hmac<Sha256>> {
         let key = Hmac::<Sha256>::new_from_slice(self.current().ok()?.as_bytes()).ok()?;
         Some(key.chain_update(claims))

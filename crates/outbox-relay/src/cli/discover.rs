@@ -57,7 +57,7 @@ pub(super) fn describe_denial(consumer: &Outbox) -> String {
 /// Lists all outboxes of the service: its tenants, or else the configured outboxes followed by the recorded queues.
 pub(super) async fn all(settings: &Settings) -> Discovered {
     match &settings.tenant_discovery {
-        Some(discovery) => tenants(settings.tenant_template(), &discovery.sources).await,
+        Some(discovery) => tenants(settings.tenant_template(), &discovery.discoveries).await,
         None => configured_and_recorded_queues(settings).await,
     }
 }
@@ -104,8 +104,8 @@ pub(super) async fn recorded_consumers(settings: &Settings) -> Result<Vec<Outbox
     Ok(schemas.iter().map(|schema| Outbox::recorded_consumer(&settings.database, schema)).collect())
 }
 
-async fn tenants(template: &Outbox, sources: &[Discovery]) -> Discovered {
-    let Listing { outboxes, errors, warnings } = Discovery::list(sources).await;
+async fn tenants(template: &Outbox, discoveries: &[Discovery]) -> Discovered {
+    let Listing { outboxes, errors, warnings } = Discovery::list(discoveries).await;
 
     let mut found = Discovered { errors, warnings, ..Discovered::default() };
     for (name, config) in outboxes {

@@ -21,7 +21,7 @@ use tracing::Instrument as _;
 use super::command::StoreResult;
 use super::dispatch::Destination;
 use super::executor::Executor;
-use super::report::{ProblemSource, ReportDetails};
+use super::report::{ProblemProvider, ReportDetails};
 use super::task::pause;
 use super::yielding::Yielding;
 use crate::telemetry::{LogLimit, Reporter, StoreCall};
@@ -47,7 +47,7 @@ pub(super) struct Acquirer<'a> {
     pub(super) executor: &'a Arc<Executor>,
     /// Which of the outbox's events are this route's.
     pub(super) selection: &'a Selection,
-    pub(super) problems: Option<&'a dyn ProblemSource>,
+    pub(super) problems: Option<&'a dyn ProblemProvider>,
     pub(super) reporter: &'a mut Reporter,
     /// Decides whether this relay yields.
     pub(super) yielding: &'a mut Yielding,

@@ -18,7 +18,7 @@ use super::command::{Command, Response, Stop};
 use super::executor::Executor;
 use super::idle::IdleTracker;
 use super::pipeline::Pipeline;
-use super::report::{ProblemSource, ReportDetails};
+use super::report::{ProblemProvider, ReportDetails};
 use super::task::RunError;
 use super::wakeups::{NextRead, Wakeups};
 
@@ -44,7 +44,7 @@ impl<'a> EventLoop<'a> {
         selection: &'a Selection,
         wakeup: &'a mut dyn Wakeup,
         idle_tracker: Option<&'a mut IdleTracker>,
-        problems: Option<&'a dyn ProblemSource>,
+        problems: Option<&'a dyn ProblemProvider>,
     ) -> Self {
         Self {
             tasks: JoinSet::new(),

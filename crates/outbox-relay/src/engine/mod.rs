@@ -62,4 +62,4 @@ pub use self::task::RunError;
 pub use self::validation::RouteError;
 
 #[cfg(feature = "postgres")]
-pub(crate) use self::{report::ProblemSource, shared::SharedRoute, validation::check as check_routes};
+pub(crate) use self::{report::ProblemProvider, shared::SharedRoute, validation::check as check_routes};

@@ -66,9 +66,9 @@ impl Relay {
     /// Sets what reports the problems from outside the engine. They concern the whole relay, so only its first route
     /// stores them, with each lease renewal.
     #[cfg(feature = "postgres")]
-    pub(crate) fn report_problems(&mut self, source: Arc<dyn super::report::ProblemSource>) {
+    pub(crate) fn report_problems(&mut self, provider: Arc<dyn super::report::ProblemProvider>) {
         if let Some(route) = self.routes.first_mut() {
-            route.problems = Some(source);
+            route.problems = Some(provider);
         }
     }
 
@@ -95,8 +95,8 @@ impl Relay {
     }
 
     /// Runs each route in its own task until `shutdown` completes. Each route then waits up to `shutdown_grace` for
-    /// acknowledgements, deletes the acknowledged events, releases its lease and closes its publisher. If a route fails,
-    /// the others are stopped before the error is returned.
+    /// acknowledgements, deletes the acknowledged events, releases its lease and closes its publisher. If a route
+    /// fails, the others are stopped before the error is returned.
     ///
     /// Requires a Tokio runtime with time enabled. Database and broker outages do not stop it.
     ///

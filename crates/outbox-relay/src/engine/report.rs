@@ -19,7 +19,7 @@ pub(super) struct ReportDetails<'a> {
     address: Option<String>,
     is_ordered: bool,
     counters: &'a LiveCounters,
-    problems: Option<&'a dyn ProblemSource>,
+    problems: Option<&'a dyn ProblemProvider>,
     /// When the previous report was made.
     reported_at: Instant,
     /// The count of published events at the previous report.
@@ -30,7 +30,7 @@ pub(super) struct ReportDetails<'a> {
 }
 
 impl<'a> ReportDetails<'a> {
-    pub(super) fn new(executor: &'a Executor, problems: Option<&'a dyn ProblemSource>, now: Instant) -> Self {
+    pub(super) fn new(executor: &'a Executor, problems: Option<&'a dyn ProblemProvider>, now: Instant) -> Self {
         let Executor { config, publisher, counters, .. } = executor;
 
         Self {
@@ -90,7 +90,7 @@ impl<'a> ReportDetails<'a> {
 }
 
 /// Supplies problems and other facts from outside the engine, for a route to store with its report.
-pub(crate) trait ProblemSource: Debug + Send + Sync {
+pub(crate) trait ProblemProvider: Debug + Send + Sync {
     /// Adds them to the report.
     fn complete(&self, report: &mut RouteReport);
 }

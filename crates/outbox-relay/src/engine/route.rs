@@ -22,7 +22,7 @@ use super::idle::IdleTracker;
 use super::lease::Lease;
 use super::pipeline::Pipeline;
 use super::quota::Quota;
-use super::report::ProblemSource;
+use super::report::ProblemProvider;
 use super::task::{RunError, pause};
 use super::yielding::Yielding;
 use crate::publishers::fan_out::destination_stats;
@@ -50,7 +50,7 @@ pub(super) struct Route {
     /// Set by [`Relay::run_until_idle`](crate::Relay::run_until_idle).
     pub(super) idle_tracker: Option<IdleTracker>,
     /// Adds problems from outside the engine to the report that this route stores.
-    pub(super) problems: Option<Arc<dyn ProblemSource>>,
+    pub(super) problems: Option<Arc<dyn ProblemProvider>>,
     /// False if other routes use the publisher too.
     pub(super) closes_publisher: bool,
 }

@@ -36,7 +36,7 @@ pub(crate) struct OutboxFigures<'a> {
     pub(crate) oldest: Vec<(&'a str, Duration)>,
     /// Connections in use, and idle.
     pub(crate) connections: (usize, usize),
-    /// Whether every source from which outboxes are discovered works.
+    /// Whether every discovery of outboxes works.
     pub(crate) is_discovery_healthy: bool,
 }
 

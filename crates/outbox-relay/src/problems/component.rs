@@ -9,7 +9,7 @@ use outbox_core::{ReportedProblem, RouteReport, SourceReport};
 use parking_lot::Mutex;
 use tokio::time::Instant;
 
-use crate::engine::ProblemSource;
+use crate::engine::ProblemProvider;
 use crate::telemetry::problem::{Code, Problem};
 
 /// How long a component may keep the problem that it started with, such as not being connected, before it is listed.
@@ -92,7 +92,7 @@ impl Components {
     }
 }
 
-impl ProblemSource for Components {
+impl ProblemProvider for Components {
     fn complete(&self, report: &mut RouteReport) {
         report.problems = self.problems().into_iter().map(to_reported).collect();
         report.sources = self.all.iter().flat_map(|component| component.sources()).collect();

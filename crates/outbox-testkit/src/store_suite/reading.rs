@@ -221,10 +221,10 @@ pub async fn sweep_ignores_tracked_and_settled_events(harness: &dyn StoreHarness
 /// A sweep finds an event inserted below the low watermark, and reports its key.
 pub async fn sweep_finds_event_below_low_watermark(harness: &dyn StoreHarness) {
     let (_, _, mut lane) = reader(harness).await;
-    let mut gap = harness.begin().await;
-    gap.insert(event("a", 1)).await;
+    let mut aborted = harness.begin().await;
+    aborted.insert(event("a", 1)).await;
     harness.insert(vec![event("a", 2)]).await;
-    gap.rollback().await;
+    aborted.rollback().await;
     let after = read_all(&mut *lane).await;
     for _ in 0..3 {
         read_all(&mut *lane).await;

@@ -181,11 +181,11 @@ pub async fn read_by_key_applies_route_filter(harness: &dyn StoreHarness) {
 pub async fn sweep_applies_route_filter(harness: &dyn StoreHarness) {
     let routes = two_routes();
     let (_, mut carts) = reader(harness, &routes, "carts").await;
-    let mut gap = harness.begin().await;
-    gap.insert(new_event("cart", "a", "filled")).await;
-    gap.insert(new_event("order", "a", "x.placed")).await;
+    let mut aborted = harness.begin().await;
+    aborted.insert(new_event("cart", "a", "filled")).await;
+    aborted.insert(new_event("order", "a", "x.placed")).await;
     harness.insert((0..20).map(|number| new_event(["cart", "order"][number % 2], "a", "x.placed")).collect()).await;
-    gap.rollback().await;
+    aborted.rollback().await;
     let events = read_all(&mut *carts).await;
     assert_eq!(events.len(), 10);
     for _ in 0..3 {

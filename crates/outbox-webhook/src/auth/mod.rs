@@ -34,7 +34,7 @@ const DENIAL_BACKOFF: Duration = Duration::from_secs(300);
 const MAX_RESPONSE_BYTES: usize = 64 * 1024;
 
 /// Supplies the tokens of one OAuth client.
-pub(crate) struct TokenSource {
+pub(crate) struct TokenProvider {
     /// The request for a token.
     grant: TokenRequest,
     client: Client<Connector, Full<Bytes>>,
@@ -44,7 +44,7 @@ pub(crate) struct TokenSource {
     cache: Mutex<Cache>,
 }
 
-impl TokenSource {
+impl TokenProvider {
     pub(crate) fn new(grant: TokenRequest, connector: Connector, request_timeout: Duration) -> Self {
         let peer = connector.peer();
         let client = Client::builder(TokioExecutor::new()).pool_max_idle_per_host(0).build(connector);

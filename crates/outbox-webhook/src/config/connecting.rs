@@ -8,7 +8,7 @@ use outbox_tls::Files;
 
 use super::problems::Problems;
 use super::{PlainHttp, PrivateAddresses, WebhookConfig};
-use crate::auth::TokenSource;
+use crate::auth::TokenProvider;
 use crate::auth::grant::TokenRequest;
 use crate::connection::address_policy::{self, AddressPolicy};
 use crate::connection::proxy::Proxy;
@@ -21,7 +21,7 @@ pub(crate) struct ConnectionSettings {
     pub(crate) policy: AddressPolicy,
     pub(crate) network: Network,
     /// `None` without OAuth.
-    pub(crate) tokens: Option<TokenSource>,
+    pub(crate) tokens: Option<TokenProvider>,
 }
 
 pub(super) fn parse(config: &WebhookConfig) -> Result<ConnectionSettings, Vec<ConfigError>> {
@@ -51,7 +51,7 @@ pub(super) fn parse(config: &WebhookConfig) -> Result<ConnectionSettings, Vec<Co
 
         let token_policy = choose_address_policy(config, &token_request.endpoint);
         let connector = Connector::new(&token_request.endpoint, token_policy, &network);
-        tokens = Some(TokenSource::new(token_request, connector, config.request_timeout));
+        tokens = Some(TokenProvider::new(token_request, connector, config.request_timeout));
     }
 
     if problems.is_empty() { Ok(ConnectionSettings { policy, network, tokens }) } else { Err(problems.into_errors()) }

@@ -27,7 +27,7 @@ use tokio_rustls::rustls::pki_types::ServerName;
 use super::address_policy::AddressPolicy;
 use super::error::ConnectError;
 use super::socket::Socket;
-use crate::tls::{Tls, TlsSource};
+use crate::tls::{Tls, TlsLoader};
 use crate::topic::Endpoint;
 
 /// The delay before the next address is tried in parallel with a pending attempt, as recommended by RFC 8305, section
@@ -45,7 +45,7 @@ pub(super) struct Hop {
     pub(super) host: String,
     pub(super) port: u16,
     /// Loads the TLS configuration. `None` for `http://`.
-    pub(super) tls_source: Option<TlsSource>,
+    pub(super) tls_loader: Option<TlsLoader>,
     /// The addresses that `host` is allowed to resolve to.
     pub(super) policy: AddressPolicy,
     pub(super) lookup: Lookup,
@@ -59,7 +59,7 @@ impl Hop {
         Self {
             host: endpoint.host().to_owned(),
             port: endpoint.port(),
-            tls_source: endpoint.is_https().then(|| TlsSource::new(files)),
+            tls_loader: endpoint.is_https().then(|| TlsLoader::new(files)),
             policy,
             lookup: Arc::new(system_lookup),
         }
@@ -81,10 +81,10 @@ impl Hop {
         &self,
         transport: impl Future<Output = Result<Socket, ConnectError>>,
     ) -> Result<Socket, ConnectError> {
-        let Some(tls_source) = &self.tls_source else { return transport.await };
+        let Some(tls_loader) = &self.tls_loader else { return transport.await };
 
         // Load the TLS files before connecting, so that an unreadable file does not waste a connection.
-        let tls = tls_source.get().await.map_err(|source| ConnectError::Setup { source })?;
+        let tls = tls_loader.get().await.map_err(|source| ConnectError::Setup { source })?;
         let socket = transport.await?;
 
         self.handshake(socket, tls).await.map_err(|source| ConnectError::Tls { host: self.host.clone(), source })

@@ -19,7 +19,7 @@ fn answers(answers: Vec<Vec<SocketAddr>>) -> Lookup {
 
 fn connector(policy: AddressPolicy, lookup: Lookup) -> Connector {
     let (host, timeout) = ("example.com".to_owned(), Duration::from_secs(10));
-    let target = Hop { host, port: 80, tls_source: None, policy, lookup };
+    let target = Hop { host, port: 80, tls_loader: None, policy, lookup };
     Connector(Arc::new(Setup { target, proxy: None, timeout }))
 }
 

@@ -63,13 +63,13 @@ for one in $all; do
   pid=${one%%,*}; started=${one##*,}; signal=${one#*,}; signal=${signal%,*}
   if [ "$signal" != KILL ] && state; then
     kill "-$signal" "$pid"; kill -CONT "$pid"
-    tries=0
-    while state && [ "$state" != Z ] && [ $tries -lt 3000 ]; do tries=$((tries+1)); sleep 0.02; done
+    polls=0
+    while state && [ "$state" != Z ] && [ $polls -lt 3000 ]; do polls=$((polls+1)); sleep 0.02; done
   fi
   state && kill -KILL "$pid"
 done
-tries=0
-while ! rm -rf "$1" 2>/dev/null && [ $tries -lt 20 ]; do tries=$((tries+1)); sleep 0.1; done
+polls=0
+while ! rm -rf "$1" 2>/dev/null && [ $polls -lt 20 ]; do polls=$((polls+1)); sleep 0.1; done
 "#;
 
 impl Guard {

@@ -10,8 +10,8 @@ use crate::outboxes::{PgOutboxes, PgOutboxesBuilder};
 /// Returns a builder with everything but the routes.
 pub(super) fn builder(settings: &Settings, outboxes: &TenantDiscovery) -> PgOutboxesBuilder {
     let mut builder = PgOutboxes::builder();
-    for source in &outboxes.sources {
-        builder = builder.discover(source.clone());
+    for discovery in &outboxes.discoveries {
+        builder = builder.discover(discovery.clone());
     }
 
     builder = builder

@@ -18,7 +18,7 @@ use crate::outboxes::{DISCOVERY_INTERVAL, Discovery, MAX_CONNECTIONS, POLL_INTER
 
 #[derive(Debug)]
 pub(crate) struct TenantDiscovery {
-    pub(crate) sources: Vec<Discovery>,
+    pub(crate) discoveries: Vec<Discovery>,
     pub(crate) max_connections: u32,
     pub(crate) discovery_interval: Duration,
     pub(crate) poll_interval: Duration,
@@ -44,7 +44,7 @@ pub(super) fn read(
         problems.push(problem.remedy("set `schemas`, `databases` or `query`"));
     }
     refuse_conflicting_keys(lookup, problems);
-    let sources = read_sources(&section, database, problems);
+    let discoveries = read_discoveries(&section, database, problems);
 
     let max_connections = match section.number("max_connections") {
         Some(number) => u32::try_from(number).unwrap_or(u32::MAX),
@@ -60,7 +60,7 @@ pub(super) fn read(
     }
 
     Some(TenantDiscovery {
-        sources,
+        discoveries,
         max_connections,
         discovery_interval,
         poll_interval: Section::new(lookup, "relay").duration("poll_interval").unwrap_or(POLL_INTERVAL),
@@ -90,8 +90,8 @@ fn refuse_conflicting_keys(lookup: &Lookup<'_>, problems: &mut Vec<InvalidInput>
 }
 
 /// Returns one way to discover outboxes for each of `schemas`, `databases` and `query` that is set.
-fn read_sources(section: &Section<'_>, database: &PgConfig, problems: &mut Vec<InvalidInput>) -> Vec<Discovery> {
-    let mut sources = Vec::new();
+fn read_discoveries(section: &Section<'_>, database: &PgConfig, problems: &mut Vec<InvalidInput>) -> Vec<Discovery> {
+    let mut discoveries = Vec::new();
 
     if let Some(Value::Patterns(patterns)) = section.value("schemas") {
         for pattern in &patterns {
@@ -99,18 +99,18 @@ fn read_sources(section: &Section<'_>, database: &PgConfig, problems: &mut Vec<I
                 problems.push(section.problem("schemas", error.to_string()));
             }
         }
-        sources.push(Discovery::schemas(database.clone(), patterns));
+        discoveries.push(Discovery::schemas(database.clone(), patterns));
     }
 
     if let Some(json) = read_databases(section, database, problems) {
         let database = database.clone();
-        sources.push(Discovery::callback(move || std::future::ready(parse_databases(&database, &json.current()))));
+        discoveries.push(Discovery::callback(move || std::future::ready(parse_databases(&database, &json.current()))));
     }
 
     if let Some(sql) = section.text("query") {
-        sources.push(Discovery::query(database.clone(), sql));
+        discoveries.push(Discovery::query(database.clone(), sql));
     }
-    sources
+    discoveries
 }
 
 /// Returns the source of the JSON object in `databases`, if that key is set.

@@ -43,7 +43,7 @@ fn rereading(key: &str, read: impl Fn() -> Result<String, String> + Send + Sync 
     let key = key.to_owned();
     let last_problem = Mutex::new(None);
 
-    Token::from_source(move || {
+    Token::from_supplier(move || {
         let result = read().and_then(|text| Token::validate(&text).map(|()| text));
 
         let problem = result.as_ref().err().cloned();

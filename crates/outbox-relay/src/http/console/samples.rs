@@ -23,7 +23,7 @@ const CAPACITY: usize = 361;
 pub(crate) struct Samples {
     recorded: Arc<Mutex<VecDeque<Sample>>>,
     /// Kept until a Tokio runtime is available to start recording.
-    sources: Mutex<Option<Sources>>,
+    inputs: Mutex<Option<Inputs>>,
     /// Dropping the set aborts the background tasks.
     tasks: Mutex<JoinSet<()>>,
 }
@@ -33,7 +33,7 @@ impl Samples {
     pub(crate) fn new(figures: LatestFigures, sampler: Option<Sampler>) -> Self {
         let samples = Self {
             recorded: Arc::default(),
-            sources: Mutex::new(Some(Sources { figures, sampler })),
+            inputs: Mutex::new(Some(Inputs { figures, sampler })),
             tasks: Mutex::default(),
         };
         samples.start();
@@ -52,7 +52,7 @@ impl Samples {
         if Handle::try_current().is_err() {
             return;
         }
-        let Some(Sources { figures, sampler }) = self.sources.lock().take() else { return };
+        let Some(Inputs { figures, sampler }) = self.inputs.lock().take() else { return };
 
         let mut tasks = self.tasks.lock();
         tasks.spawn(record(figures, Arc::clone(&self.recorded)));
@@ -65,7 +65,7 @@ impl Samples {
 
 /// The arguments of [`Samples::new`].
 #[derive(Debug)]
-struct Sources {
+struct Inputs {
     figures: LatestFigures,
     sampler: Option<Sampler>,
 }

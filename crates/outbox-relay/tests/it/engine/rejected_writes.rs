@@ -168,8 +168,8 @@ async fn rejected_write_back_delays_only_its_event() {
     store.wait_until(|view| view.dead_letters().len() == 500).await;
     let before = rejecting.statements.lock().unwrap().len();
     elapse(600 * SECOND).await;
-    let tries = rejecting.statements.lock().unwrap().len() - before;
-    assert!((5..60).contains(&tries), "{tries} tries in ten minutes");
+    let statements = rejecting.statements.lock().unwrap().len() - before;
+    assert!((5..60).contains(&statements), "{statements} statements in ten minutes");
     *rejecting.accepts.lock().unwrap() = Box::new(|_| true);
     store.wait_until(|view| view.dead_letters().len() == 501).await;
     assert_eq!(store.view(|view| view.pending()), 0);

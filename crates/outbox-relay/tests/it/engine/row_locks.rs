@@ -35,7 +35,7 @@ async fn locked_event_does_not_delay_others_and_is_deleted_once_unlocked() {
     let settles = store.calls(Call::Settle);
     elapse(60 * SECOND).await;
     let settles = store.calls(Call::Settle) - settles;
-    assert!((50..=61).contains(&settles), "{settles} tries in a minute");
+    assert!((50..=61).contains(&settles), "{settles} statements in a minute");
     session.rollback();
     settled(&store).await;
     running.status(|status| status.locked == 0).await;

@@ -4,7 +4,7 @@
 //! of an unresponsive topic hangs until its timeout.
 //!
 //! Probes that hang could starve an event that must be isolated. So while such an event waits, probes of unresponsive
-//! topics leave a gap for it.
+//! topics have a cooldown for it.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -19,18 +19,18 @@ use crate::engine::command::PauseKind;
 pub(crate) const MAX_PROBE_CALLS: usize = 4;
 
 /// The time from one probe of unresponsive topics to the next, while an event waits to be isolated.
-pub(crate) const ISOLATION_GAP: Duration = Duration::from_secs(60);
+pub(crate) const ISOLATION_COOLDOWN: Duration = Duration::from_secs(60);
 
 /// An event counts as waiting to be isolated for this long after it was last seen to wait.
-const ISOLATION_WAIT_EXPIRY: Duration = ISOLATION_GAP;
+const ISOLATION_WAIT_EXPIRY: Duration = ISOLATION_COOLDOWN;
 
 /// The probes that are scheduled or in flight.
 #[derive(Debug, Default)]
 pub(crate) struct ProbeSchedule {
     refused: ProbeQueue,
     unresponsive: ProbeQueue,
-    /// When the gap after the last probe of unresponsive topics ends.
-    gap_ends: Option<Instant>,
+    /// When the cooldown after the last probe of unresponsive topics ends.
+    cooldown_ends: Option<Instant>,
     /// When an event was last seen to wait for its isolation.
     last_isolation_wait: Option<Instant>,
 }
@@ -64,7 +64,7 @@ impl ProbeSchedule {
     /// Returns the kind of pause whose topics should be probed now, or `None` if no probe may start. If both kinds are
     /// due, the one that has been due for longer goes first.
     pub(crate) fn due_kind(&self, now: Instant) -> Option<PauseKind> {
-        let unresponsive = if self.must_leave_gap(now) { None } else { self.unresponsive.startable_since(now) };
+        let unresponsive = if self.must_cool_down(now) { None } else { self.unresponsive.startable_since(now) };
         let refused = self.refused.startable_since(now);
 
         match (refused, unresponsive) {
@@ -75,10 +75,10 @@ impl ProbeSchedule {
         }
     }
 
-    fn must_leave_gap(&self, now: Instant) -> bool {
+    fn must_cool_down(&self, now: Instant) -> bool {
         let is_event_waiting = self.last_isolation_wait.is_some_and(|at| now - at < ISOLATION_WAIT_EXPIRY);
-        let is_in_gap = self.gap_ends.is_some_and(|ends| now < ends);
-        is_event_waiting && is_in_gap
+        let is_cooling_down = self.cooldown_ends.is_some_and(|ends| now < ends);
+        is_event_waiting && is_cooling_down
     }
 
     /// When the next probe is due. Overdue probes are ignored: something else blocks them, so a timer would only cause
@@ -94,7 +94,7 @@ impl ProbeSchedule {
     pub(crate) fn begin_call(&mut self, kind: PauseKind, now: Instant) {
         self.queue_mut(kind).calls += 1;
         if kind == PauseKind::Unresponsive {
-            self.gap_ends = Some(now + ISOLATION_GAP);
+            self.cooldown_ends = Some(now + ISOLATION_COOLDOWN);
         }
     }
 
@@ -102,9 +102,9 @@ impl ProbeSchedule {
         let queue = self.queue_mut(kind);
         queue.calls = queue.calls.saturating_sub(1);
 
-        // Such a call did not hang, so the next probe needs no gap.
+        // Such a call did not hang, so the next probe needs no cooldown.
         if has_resumed_all {
-            self.gap_ends = None;
+            self.cooldown_ends = None;
         }
     }
 }

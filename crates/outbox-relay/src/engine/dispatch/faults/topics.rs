@@ -6,7 +6,8 @@
 //! - At once, if its error names the topic as the cause.
 //! - As one of [`PAUSE_AFTER`] in a row, if the cause may lie with the events. So it may if the error is ambiguous, or
 //!   if the topic is *selective*: it keeps refusing some events while it accepts others, as when one tenant is down.
-//!   A topic that throttles gets only [`REPORT_AFTER`], until it has been selective for long enough to rule out overload.
+//!   A topic that throttles gets only [`REPORT_AFTER`], until it has been selective for long enough to rule out
+//!   overload.
 //!
 //! Operators are told much sooner that such a topic fails. Its reports call it paused too.
 
@@ -228,7 +229,8 @@ impl Topics {
         Some(name)
     }
 
-    /// Ends a pause because no event is left to probe the topic with. If it still fails, its next event pauses it again.
+    /// Ends a pause because no event is left to probe the topic with. If it still fails, its next event pauses it
+    /// again.
     pub(crate) fn end_pause(&mut self, name: &Arc<str>) {
         self.update(name, |topic| topic.breaker.close());
         if self.topics.get(name).is_some_and(|topic| topic.failed_in_a_row == 0) {
@@ -306,7 +308,7 @@ impl Topics {
 
 #[cfg(test)]
 mod tests {
-    use super::super::probe_schedule::{ISOLATION_GAP, MAX_PROBE_CALLS};
+    use super::super::probe_schedule::{ISOLATION_COOLDOWN, MAX_PROBE_CALLS};
     use super::*;
 
     const MAX: Duration = Duration::from_secs(2);
@@ -406,7 +408,7 @@ mod tests {
         assert_eq!(topics.probes.due_kind(due), Some(PauseKind::Unresponsive));
 
         topics.probes.record_isolation_wait(due);
-        assert_eq!(topics.probes.due_kind(due + ISOLATION_GAP / 2), None, "probes yield to isolated events");
+        assert_eq!(topics.probes.due_kind(due + ISOLATION_COOLDOWN / 2), None, "probes yield to isolated events");
         pause(&mut topics, "missing", ErrorKind::Misconfigured, due);
         assert_eq!(
             topics.probes.due_kind(due + INITIAL_PAUSE),
@@ -415,7 +417,7 @@ mod tests {
         );
 
         assert!(topics.record_success("missing", due).is_some());
-        assert_eq!(topics.probes.due_kind(due + ISOLATION_GAP), Some(PauseKind::Unresponsive));
+        assert_eq!(topics.probes.due_kind(due + ISOLATION_COOLDOWN), Some(PauseKind::Unresponsive));
         assert!(topics.record_success("b", due).is_some());
         topics.end_probes(PauseKind::Unresponsive, &["b".into()], due, 1.0);
         assert_eq!(
