@@ -157,7 +157,7 @@ groups:
         annotations:
           runbook: docs/operations/runbook.md#one-of-many-outboxes-fails
           summary: Some outboxes are not being served
-          description: A source of outboxes fails or lists an invalid one. See /readyz for the error.
+          description: Discovery fails or lists an invalid outbox. See /readyz for the error.
 
       - alert: OutboxFailing
         expr: |

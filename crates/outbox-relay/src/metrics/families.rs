@@ -177,7 +177,7 @@ families! {
     CONNECTIONS = "outbox_connections", Gauge, ["route", "state"],
         "With many outboxes: database connections that are in_use or idle.";
     DISCOVERY = "outbox_discovery_up", Gauge, ["route"],
-        "With many outboxes: 1 while every source of outboxes works.";
+        "With many outboxes: 1 while the discovery of outboxes works.";
 
     // Durations.
     BATCH_DURATION = "outbox_batch_duration_seconds", Histogram, ["route"],

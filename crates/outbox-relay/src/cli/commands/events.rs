@@ -14,7 +14,7 @@ use crate::cli::bulk::change::{ChangeArgs, run_and_print};
 use crate::cli::bulk::filter::{FilterArgs, FilterWithErrorArgs};
 use crate::cli::print::columns::Columns;
 use crate::cli::print::fields::Fields;
-use crate::cli::print::list::event_count;
+use crate::cli::print::list::{counted, event_count};
 use crate::cli::print::notes::{note_copies_after_deletion, note_event_in_other_outboxes, note_outboxes_after_list};
 use crate::cli::print::output::{Output, fit_terminal, print};
 use crate::cli::print::program;
@@ -154,7 +154,7 @@ fn columns(found: &EventList) -> Columns<6> {
 fn delivery_cell(event: &Event) -> String {
     let mut text = format!("route {}", event.route.as_deref().unwrap_or("none"));
     if event.attempts > 0 {
-        text += &format!(", {} attempts", event.attempts);
+        text += &format!(", {}", counted(event.attempts, "attempt", "attempts"));
     }
     text
 }

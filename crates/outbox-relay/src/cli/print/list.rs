@@ -37,6 +37,11 @@ pub(crate) fn event_count(count: Count) -> String {
     }
 }
 
+/// For example `1 crash` or `2 crashes`.
+pub(crate) fn counted(count: u32, singular: &str, plural: &str) -> String {
+    format!("{count} {}", if count == 1 { singular } else { plural })
+}
+
 /// One event in a list.
 pub(crate) struct Row<'a> {
     pub(crate) event: &'a EventSummary,
@@ -62,9 +67,10 @@ pub(crate) fn columns<T>(page: Page, found: &Items<T>, describe: fn(&T) -> Row<'
 
 /// Says how an event failed. One that has used no attempt gets no count.
 pub(crate) fn failure(kind: &str, attempts: u32, crashes: Option<u32>) -> String {
+    let used = counted(attempts, "attempt", "attempts");
     match (attempts, crashes) {
         (0, None | Some(0)) => kind.to_owned(),
-        (_, None) => format!("{kind} after {attempts} attempts"),
-        (_, Some(crashes)) => format!("{kind} after {attempts} attempts and {crashes} crashes"),
+        (_, None) => format!("{kind} after {used}"),
+        (_, Some(crashes)) => format!("{kind} after {used} and {}", counted(crashes, "crash", "crashes")),
     }
 }
