@@ -1,8 +1,8 @@
 //! Runs the wrappers and the handlers of one event type, inside a transaction that the caller has begun.
 //!
-//! - A *wrapper* is the user's middleware. It gets a [`Next`], which runs the remaining wrappers and then the handlers.
-//! - A *chain* is all wrappers together with the handlers of one event type.
-//! - A *slice* is the `&[E]` of events that a batch handler gets in one call.
+//! - Wrappers are the user's middleware. Each gets a [`Next`], which runs the remaining wrappers and then the handlers.
+//! - Each event type has one middleware chain, which ends in its handlers.
+//! - A batch handler gets a slice of events, `&[E]`, in one call.
 
 use std::fmt;
 use std::panic::AssertUnwindSafe;

@@ -3,8 +3,8 @@
 //! All records are sent from one thread, the worker, which also runs the Kafka client's send loop. A call adds the
 //! records of a batch without yielding, so that loop cannot send half of a batch, which could reorder events.
 //!
-//! A publish call encodes its events into *items*: records that each link to the previous item of their aggregate, if
-//! order matters. The module `transmit` then sends the items.
+//! A publish call encodes its events into one `Item` each: a record and, if order matters, a link to the previous item
+//! of its aggregate. The module `transmit` then sends the items.
 
 use std::borrow::Cow;
 use std::fmt;

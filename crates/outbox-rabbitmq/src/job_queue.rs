@@ -2,9 +2,8 @@
 //!
 //! - A worker is a task that sends jobs on one channel. Workers start on demand, up to the setting `channels`, and
 //!   exit when the queue is empty. The queue only counts them.
-//! - A *group* is the jobs that a worker takes and sends together.
-//! - After a failure that concerns only one topic (routing key), that topic is *isolated*: its next job is sent as a
-//!   group of its own.
+//! - A worker takes several jobs at once, and sends them as a group.
+//! - After a failure that concerns only one topic (routing key), that topic's next job is sent in isolation.
 
 use std::collections::{HashSet, VecDeque};
 

@@ -1,8 +1,8 @@
 //! Divides a batch into groups of entries for one stream, sends them and reports each event's outcome.
 //!
-//! A *group* is the unit of sending: entries for one stream, which a Lua script appends in order until one fails. The
-//! groups of one *round* are sent concurrently, and fail independently. An event that must not overtake an earlier one,
-//! but cannot join its group, waits for a later round, which knows whether that group was stored.
+//! A Lua script appends the entries of a group in order, until one fails. Groups are sent in rounds, within which they
+//! run concurrently and fail independently. An event that must not overtake an earlier one, but cannot join its group,
+//! waits for a later round, which knows whether that group was stored.
 //!
 //! All rounds use one connection, and share one wait for the disk. The append-only file has their entries in the order
 //! of the rounds, so a crash that loses its tail leaves a prefix of each aggregate's events.

@@ -3,7 +3,7 @@
 //! To append many entries quickly, [`append`] divides them among several script calls, and sends each call without
 //! waiting for the one before. If one call fails, the later ones must store nothing, or the stream would have a hole.
 //!
-//! The calls therefore form a *chain*. A call that stores all its entries leaves a random token on the server, and
+//! The calls are therefore chained. A call that stores all its entries leaves a random token on the server, and
 //! the next call stores nothing unless it finds that token. The stored entries are thus always a prefix.
 
 use std::sync::LazyLock;

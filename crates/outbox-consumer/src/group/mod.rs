@@ -1,10 +1,10 @@
 //! Handles several events in one transaction, as a group.
 //!
-//! A group consists of *calls*. A call runs the chain for one event, or for several if they have a batch handler.
+//! A group calls the chain once for each event, or once for several if they have a batch handler.
 //!
 //! An event is blocked after a number of failed attempts, so a failure must count only for the event at fault. A
-//! group that fails therefore counts for none. It rolls back, and the relay offers its events again. Those that may
-//! have caused the failure, its *suspects*, then get smaller groups, until the one at fault fails alone.
+//! group that fails therefore counts for none. It rolls back, and the relay offers its events again. Those suspected of
+//! causing the failure then get smaller groups, until the one at fault fails alone.
 
 mod plan;
 mod policy;

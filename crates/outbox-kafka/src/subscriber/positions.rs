@@ -2,7 +2,7 @@
 //!
 //! The application that stores the events also stores which offsets it has seen, so that it can detect lost messages. A
 //! partition's offsets have holes, such as transaction markers and compacted records, which must not look like losses.
-//! Each batch therefore *covers* a whole range of a partition, holes included. The range starts at the partition's
+//! Each batch therefore covers a whole range of a partition, holes included. The range starts at the partition's
 //! resume offset, where the last committed batch ended. If that is 10 and the batch has the records 12 and 13, it
 //! covers 10..14. Once the application has stored it, the member commits 14, which becomes the new resume offset.
 //!

@@ -12,7 +12,7 @@ use futures_util::FutureExt as _;
 use krafka::producer::{Partitioner as _, Producer};
 use tokio::task::unconstrained;
 
-use super::wave::{ItemState, Wave};
+use super::chunk::{Chunk, ItemState};
 use crate::config::KafkaConfig;
 use crate::connection::{KeyHash, cached_partition_count, max_batch_bytes};
 use crate::ordered::{Batches, Partition};
@@ -25,7 +25,7 @@ pub(super) const MAX_ORDERED_RECORDS: usize = 4_000;
 /// `states` of each item that becomes part of a batch, and leaves the others as they are.
 pub(super) fn queue_batches(
     producer: &Producer,
-    wave: &Wave<'_>,
+    chunk: &Chunk<'_>,
     limits: HashMap<&str, usize>,
     states: &mut [ItemState],
     config: &KafkaConfig,
@@ -40,16 +40,16 @@ pub(super) fn queue_batches(
 
     let mut batches = Batches::default();
     // For each item, the partition in whose batch it has been queued.
-    let mut queued_in: Vec<Option<Partition<'_>>> = vec![None; wave.items.len()];
-    for (at, item) in wave.items.iter().enumerate().take(MAX_ORDERED_RECORDS) {
+    let mut queued_in: Vec<Option<Partition<'_>>> = vec![None; chunk.items.len()];
+    for (at, item) in chunk.items.iter().enumerate().take(MAX_ORDERED_RECORDS) {
         let name = item.record.topic();
         let Some(topic) = topics.get(name) else { continue };
         let number = KeyHash(config.partitioner).partition(name, Some(item.record.key()), topic.partitions);
         let partition = (name, number);
 
         // An item that is not its aggregate's first unacknowledged one, the head, must share its predecessor's batch.
-        let joins_predecessor = wave.predecessor(item).is_some_and(|previous| queued_in[previous] == Some(partition));
-        if !wave.is_head(item) && !joins_predecessor {
+        let joins_predecessor = chunk.predecessor(item).is_some_and(|previous| queued_in[previous] == Some(partition));
+        if !chunk.is_head(item) && !joins_predecessor {
             continue;
         }
 

@@ -63,7 +63,7 @@ fn describe(record: &PackedRecord, classification: Classification) -> String {
     }
 }
 
-/// The error of the records whose wave could not start in time.
+/// The error of the records whose chunk could not start in time.
 pub(super) fn not_sent(session: &Session) -> PublishError {
     let is_throttled = session.measure_throttling();
     let cause = if is_throttled { QUOTA_EXCEEDED } else { "earlier records took too long" };

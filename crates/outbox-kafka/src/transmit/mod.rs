@@ -1,9 +1,9 @@
 //! Sends the records of one publish call and waits for their acknowledgements.
 //!
-//! An aggregate's *head* is its first item that has not been acknowledged. In an unordered call, every item is a head.
+//! An aggregate's first unacknowledged item is its head. In an unordered call, every item is a head.
 //!
-//! The session's pacer limits the unacknowledged bytes, so a call sends its items in *waves* that fit into that limit.
-//! A wave has these steps:
+//! The session's pacer limits the unacknowledged bytes, so a call sends its items in chunks that fit into that limit.
+//! Each is sent in these steps:
 //!
 //! 1. Queue the ordered batches, which each hold a head and the items that follow it. Kafka stores a batch entirely or
 //!    not at all, so only this way can an item be sent before its predecessor is acknowledged.
@@ -19,8 +19,8 @@
 //! successor is in the same batch or waits for an acknowledgement.
 
 mod batching;
+mod chunk;
 mod failure;
-mod wave;
 
 use std::sync::Arc;
 
@@ -32,9 +32,9 @@ use tokio::task::unconstrained;
 use tokio::time::{Instant, timeout_at};
 
 use self::batching::{flush_open_batches, queue_batches};
+pub(crate) use self::chunk::Item;
+use self::chunk::{Chunk, ItemState, QueueResult};
 use self::failure::{is_delivery_timeout, not_sent, on_record_error};
-pub(crate) use self::wave::Item;
-use self::wave::{ItemState, QueueResult, Wave};
 use crate::config::KafkaConfig;
 use crate::connection::{ProducerKind, Session, TopicVerifier};
 use crate::encode::PackedRecord;
@@ -62,7 +62,7 @@ pub(crate) async fn transmit(
 
     let batched = session.batched_producer(config);
     let call = Call { session, batched, topic_size_limits, items, deadline, config };
-    let mut outcomes = call.send_in_waves().await;
+    let mut outcomes = call.send_in_chunks().await;
 
     // Record the brokers' quota delays after every call, so that small ones do not add up to apparent throttling.
     session.record_throttle_delay();
@@ -87,8 +87,8 @@ struct Call<'a> {
 }
 
 impl Call<'_> {
-    /// Sends one wave at a time, and returns the outcomes of all items.
-    async fn send_in_waves(&self) -> Vec<Outcome> {
+    /// Sends one chunk at a time, and returns the outcomes of all items.
+    async fn send_in_chunks(&self) -> Vec<Outcome> {
         let &Self { session, items, .. } = self;
         let sizes: Vec<usize> = items.iter().map(|item| item.record.batch_bytes()).collect();
 
@@ -96,79 +96,79 @@ impl Call<'_> {
         let mut unusable = UnusableTopics::default();
         let mut first_item = 0;
         while first_item < items.len() {
-            let Some(reservation) = self.reserve_wave(&sizes, first_item).await else {
+            let Some(reservation) = self.reserve_chunk(&sizes, first_item).await else {
                 // Time has run out, so all remaining items fail without being sent.
                 outcomes.resize(items.len(), Err(not_sent(session)));
                 break;
             };
 
-            // The reservation holds the space until the wave has its outcomes.
+            // The reservation holds the space until the chunk has its outcomes.
             let range = first_item..first_item + reservation.record_count;
             first_item = range.end;
 
-            // The earlier outcomes decide which of the wave's items are heads.
-            let wave = Wave { items: &items[range.clone()], sizes: &sizes[range], earlier_outcomes: &outcomes };
-            let wave_outcomes = self.send_wave(&wave, &mut unusable).await;
+            // The earlier outcomes decide which of the chunk's items are heads.
+            let chunk = Chunk { items: &items[range.clone()], sizes: &sizes[range], earlier_outcomes: &outcomes };
+            let chunk_outcomes = self.send_chunk(&chunk, &mut unusable).await;
 
-            session.pacer.record_acknowledged(wave.acknowledged_bytes(&wave_outcomes));
-            outcomes.extend(wave_outcomes);
+            session.pacer.record_acknowledged(chunk.acknowledged_bytes(&chunk_outcomes));
+            outcomes.extend(chunk_outcomes);
         }
 
         outcomes
     }
 
-    /// Waits until the pacer has space for a wave that begins with `first_item`. Returns `None` if it is too late to
-    /// send one, because earlier waves have used up the time or because the pacer had no space in time.
-    async fn reserve_wave(&self, sizes: &[usize], first_item: usize) -> Option<Reservation<'_>> {
+    /// Waits until the pacer has space for a chunk that begins with `first_item`. Returns `None` if it is too late to
+    /// send one, because earlier chunks have used up the time or because the pacer had no space in time.
+    async fn reserve_chunk(&self, sizes: &[usize], first_item: usize) -> Option<Reservation<'_>> {
         let &Self { session, deadline, config, .. } = self;
 
-        // The latest time to start sending a wave. It leaves a whole `confirm_timeout` before the deadline, plus a
+        // The latest time to start sending a chunk. It leaves a whole `confirm_timeout` before the deadline, plus a
         // `connect_timeout` for the health check that diagnoses missing acknowledgements.
         let start_by = deadline - config.confirm_timeout - config.connect_timeout;
 
-        // The first wave is tried even if `start_by` has already passed.
+        // The first chunk is tried even if `start_by` has already passed.
         if first_item > 0 && Instant::now() >= start_by {
             return None;
         }
         session.pacer.reserve(&sizes[first_item..], start_by, || session.measure_throttling()).await
     }
 
-    /// Sends one wave and returns the outcomes of its items. Adds the topics that fail to `unusable`.
-    async fn send_wave(&self, wave: &Wave<'_>, unusable: &mut UnusableTopics) -> Vec<Outcome> {
-        let topics = usable_topics(wave.items.iter(), unusable);
+    /// Sends one chunk and returns the outcomes of its items. Adds the topics that fail to `unusable`.
+    async fn send_chunk(&self, chunk: &Chunk<'_>, unusable: &mut UnusableTopics) -> Vec<Outcome> {
+        let topics = usable_topics(chunk.items.iter(), unusable);
         let verifier = TopicVerifier { session: self.session, config: self.config };
         let failed_topics = verifier.verify_for_publish(topics).await;
         unusable.extend(failed_topics);
 
-        let mut states = wave.initial_states();
-        self.queue_ordered_batches(wave, &mut states, unusable).await;
-        self.queue_remaining_heads(wave, &mut states, unusable).await;
+        let mut states = chunk.initial_states();
+        self.queue_ordered_batches(chunk, &mut states, unusable).await;
+        self.queue_remaining_heads(chunk, &mut states, unusable).await;
 
-        let WaveResult { mut outcomes, rejected_heads } = self.await_wave(wave, states).await;
+        let ChunkResult { mut outcomes, rejected_heads } = self.await_chunk(chunk, states).await;
         if !rejected_heads.is_empty() {
-            self.resend_alone(wave.items, rejected_heads, &mut outcomes).await;
+            self.resend_alone(chunk.items, rejected_heads, &mut outcomes).await;
         }
         outcomes
     }
 
     /// Queues and flushes one ordered batch per partition, with as many items of each aggregate as fit.
-    async fn queue_ordered_batches(&self, wave: &Wave<'_>, states: &mut [ItemState], unusable: &UnusableTopics) {
+    async fn queue_ordered_batches(&self, chunk: &Chunk<'_>, states: &mut [ItemState], unusable: &UnusableTopics) {
         // A topic needs ordered batches only if it has an item that is not a head.
-        let topics = usable_topics(wave.items.iter().filter(|item| !wave.is_head(item)), unusable);
+        let topics = usable_topics(chunk.items.iter().filter(|item| !chunk.is_head(item)), unusable);
         let topic_limits = self.topic_size_limits.get_or_fetch(&self.session.admin, topics, self.config).await;
-        queue_batches(&self.batched, wave, topic_limits, states, self.config);
+        queue_batches(&self.batched, chunk, topic_limits, states, self.config);
     }
 
     /// Queues and flushes each aggregate's head, unless it is already in an ordered batch.
-    async fn queue_remaining_heads(&self, wave: &Wave<'_>, states: &mut [ItemState], unusable: &mut UnusableTopics) {
+    async fn queue_remaining_heads(&self, chunk: &Chunk<'_>, states: &mut [ItemState], unusable: &mut UnusableTopics) {
         let mut heads = Vec::new();
-        for (index, item) in wave.items.iter().enumerate() {
-            if matches!(states[index], ItemState::NotQueued) && wave.is_head(item) {
+        for (index, item) in chunk.items.iter().enumerate() {
+            if matches!(states[index], ItemState::NotQueued) && chunk.is_head(item) {
                 heads.push(index);
             }
         }
 
-        let records = heads.iter().map(|&index| (&wave.items[index].record, wave.producer_kind(index)));
+        let records = heads.iter().map(|&index| (&chunk.items[index].record, chunk.producer_kind(index)));
         let results = self.queue_and_flush(records, unusable).await;
 
         for (index, result) in heads.into_iter().zip(results) {
@@ -179,21 +179,21 @@ impl Call<'_> {
         }
     }
 
-    /// Waits for the outcomes of a wave. An item that was not queued is deferred.
-    async fn await_wave(&self, wave: &Wave<'_>, states: Vec<ItemState>) -> WaveResult {
-        let mut result = WaveResult { outcomes: Vec::with_capacity(wave.items.len()), rejected_heads: Vec::new() };
+    /// Waits for the outcomes of a chunk. An item that was not queued is deferred.
+    async fn await_chunk(&self, chunk: &Chunk<'_>, states: Vec<ItemState>) -> ChunkResult {
+        let mut result = ChunkResult { outcomes: Vec::with_capacity(chunk.items.len()), rejected_heads: Vec::new() };
 
         for (index, state) in states.into_iter().enumerate() {
-            let item = &wave.items[index];
+            let item = &chunk.items[index];
             let verdict = match state {
-                ItemState::Queued(handle) => self.await_record(handle, &item.record, wave.stage(index)).await,
+                ItemState::Queued(handle) => self.await_record(handle, &item.record, chunk.stage(index)).await,
                 ItemState::NotQueued => Verdict::Final(Err(PublishError::deferred())),
                 ItemState::Failed(error) => Verdict::Final(Err(error)),
             };
 
             match verdict {
                 Verdict::Final(outcome) => result.outcomes.push(outcome),
-                Verdict::BatchRejected(error) => self.on_batch_rejected(wave, index, error, &mut result),
+                Verdict::BatchRejected(error) => self.on_batch_rejected(chunk, index, error, &mut result),
             }
         }
 
@@ -201,12 +201,12 @@ impl Call<'_> {
     }
 
     /// Adds the outcome of the item at `index`, whose batch the broker has rejected, to `result`.
-    fn on_batch_rejected(&self, wave: &Wave<'_>, index: usize, error: PublishError, result: &mut WaveResult) {
-        let item = &wave.items[index];
+    fn on_batch_rejected(&self, chunk: &Chunk<'_>, index: usize, error: PublishError, result: &mut ChunkResult) {
+        let item = &chunk.items[index];
         // The topic's size limit may have been lowered.
         self.topic_size_limits.invalidate(item.record.topic());
 
-        if wave.is_head(item) {
+        if chunk.is_head(item) {
             // The batch's error stands until `resend_alone` has the head's own outcome.
             result.rejected_heads.push(index);
             result.outcomes.push(Err(error));
@@ -220,7 +220,7 @@ impl Call<'_> {
     /// replaces the batch's error in `outcomes`.
     async fn resend_alone(&self, items: &[Item], heads: Vec<usize>, outcomes: &mut [Outcome]) {
         let records = heads.iter().map(|&index| (&items[index].record, ProducerKind::Single));
-        // A topic that fails here stays usable for later waves.
+        // A topic that fails here stays usable for later chunks.
         let mut unusable_for_resend = UnusableTopics::default();
         let results = self.queue_and_flush(records, &mut unusable_for_resend).await;
 
@@ -356,8 +356,8 @@ impl Call<'_> {
     }
 }
 
-/// The result of sending a wave once.
-struct WaveResult {
+/// The result of sending a chunk once.
+struct ChunkResult {
     /// One for each item. A rejected head has its batch's error.
     outcomes: Vec<Outcome>,
     /// The indexes of the heads whose batch the broker has rejected.

@@ -5,8 +5,8 @@
 //! message outside a batch is called standalone. A call has three steps:
 //!
 //! 1. The `Planner` puts each event into the batch for its stream, sends it standalone, or defers it to a later call.
-//!    If it is not known whether a subject's stream accepts batches, a *trial* finds out: a batch of one message.
-//! 2. All batches, trials and standalone messages are sent concurrently.
+//!    If it is not known whether a subject's stream accepts batches, a test batch of one message finds out.
+//! 2. All batches and standalone messages are sent concurrently.
 //! 3. If a batch has not stored an aggregate's first event, that event is resent standalone to obtain its exact error.
 //!    The other events that a batch has not stored are deferred.
 //!
@@ -74,16 +74,16 @@ impl OrderedCall<'_> {
         self.state.suspend_batching(self.events);
 
         // That suspension ends once a later call stores an aggregate's first event, but a batch also sends the events
-        // after it. So exclude each of them individually. A trial sends only a first event, and needs no exclusion.
+        // after it. So exclude each of them individually. A test batch has only a first event, and needs none.
         let batched_events = plan.batches.values().flatten().map(|item| &self.events[item.index]);
         self.state.exclude_from_later_batches(batched_events);
     }
 
     /// Sends everything in the plan concurrently, and returns the result for the index of each event.
     async fn send_all(self, plan: Plan) -> Vec<(usize, SendResult)> {
-        let batches_and_trials = plan.batches.into_values().chain(plan.trials);
+        let all_batches = plan.batches.into_values().chain(plan.test_batches);
         let standalone_sends = self.publish_standalone(plan.standalone);
-        let batch_sends = join_all(batches_and_trials.map(|items| self.publish_batch(items)));
+        let batch_sends = join_all(all_batches.map(|items| self.publish_batch(items)));
         let (standalone_results, batch_results) = join(standalone_sends, batch_sends).await;
 
         standalone_results.into_iter().chain(batch_results.into_iter().flatten()).collect()
@@ -123,7 +123,7 @@ impl OrderedCall<'_> {
         }
 
         // Mark the stream as unsupported, so that it gets no further batches. What this batch has stored still counts.
-        // It is normally just a trial, because a subject gets longer batches only after it has passed this check.
+        // It is normally just a test batch, because a subject gets longer batches only after it has passed this check.
         BatchSummary { support: BatchSupport::Unsupported, ..summary }
     }
 
@@ -173,12 +173,12 @@ impl OrderedCall<'_> {
         let subjects = items.iter().map(|item| &item.message.subject);
 
         match summary.support {
-            // The batch has shown nothing reliable about its stream, so each of its subjects needs a new trial.
+            // The batch has shown nothing reliable about its stream, so each of its subjects needs a new test batch.
             BatchSupport::Unknown => subjects.for_each(|subject| batch_streams.forget(subject)),
             BatchSupport::Unsupported => subjects.for_each(|subject| batch_streams.record(subject, &summary.support)),
             BatchSupport::SupportedBy(_) => {
-                // A batch of one message, such as a trial, shows which stream captures its subject. The subjects of a
-                // longer batch are known already.
+                // A batch of one message, such as a test batch, shows which stream captures its subject. The subjects
+                // of a longer batch are known already.
                 if let [only] = items {
                     batch_streams.record(&only.message.subject, &summary.support);
                 }

@@ -30,7 +30,7 @@ pub(super) struct Plan {
     /// The batch for each stream.
     pub(super) batches: HashMap<Arc<str>, Vec<Item>>,
     /// Batches of one message, which test whether a subject's stream accepts batches.
-    pub(super) trials: Vec<Vec<Item>>,
+    pub(super) test_batches: Vec<Vec<Item>>,
 }
 
 /// A message in a batch.
@@ -104,7 +104,7 @@ impl<'a> Planner<'a> {
                 Ok(Placement::Batched { stream, length: 1 })
             }
             SubjectSupport::Untried => {
-                self.plan.trials.push(vec![item]);
+                self.plan.test_batches.push(vec![item]);
                 Ok(Placement::DeferRest)
             }
             SubjectSupport::Stream(_) | SubjectSupport::Unsupported => {

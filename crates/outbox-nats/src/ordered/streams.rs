@@ -49,7 +49,7 @@ impl BatchStreams {
         }
     }
 
-    /// Makes the next batch on this subject a trial.
+    /// Makes the next batch on this subject a test batch.
     pub(crate) fn forget(&self, subject: &str) {
         self.record(subject, &BatchSupport::Unknown);
     }

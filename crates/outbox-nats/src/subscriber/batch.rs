@@ -14,13 +14,13 @@ pub(super) struct Batch {
     /// The creation time of the consumer to which the range applies.
     pub(super) consumer_created_at: String,
     /// Another subscriber is pulling too, so this one should stand by.
-    pub(super) has_rival: bool,
+    pub(super) has_competitor: bool,
 }
 
 impl Batch {
     /// Returns a batch that has no messages and covers no sequences.
     pub(super) const fn empty(kind: BatchKind) -> Self {
-        Self { kind, messages: Vec::new(), range: None, consumer_created_at: String::new(), has_rival: false }
+        Self { kind, messages: Vec::new(), range: None, consumer_created_at: String::new(), has_competitor: false }
     }
 
     /// Makes a batch from a pull that asked for `requested` messages, and that covers `range` without a gap.
@@ -35,7 +35,7 @@ impl Batch {
         let drains_consumer = messages.len() < requested && messages.last().is_some_and(|last| last.remaining == 0);
 
         let kind = BatchKind::Pull { drains_consumer };
-        Self { kind, messages, range: Some(range), consumer_created_at, has_rival: false }
+        Self { kind, messages, range: Some(range), consumer_created_at, has_competitor: false }
     }
 
     /// Makes a batch from messages that were read from the stream, at the start of the range `requested`.
@@ -43,7 +43,7 @@ impl Batch {
         let Reread { messages, through } = read;
         let after = requested.after;
         let range = if through > after { Some(SeqRange { after, through }) } else { None };
-        Self { kind, messages, range, consumer_created_at: info.created.clone(), has_rival: false }
+        Self { kind, messages, range, consumer_created_at: info.created.clone(), has_competitor: false }
     }
 
     /// Whether the consumer is known to have had no further message.

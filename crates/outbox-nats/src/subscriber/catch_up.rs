@@ -1,4 +1,4 @@
-//! Reads the batches of a *catch-up*: messages that the consumer has delivered, but that nobody has acknowledged.
+//! Catches up on messages that the consumer has delivered, but that nobody has acknowledged.
 //!
 //! The consumer repeats such a message only after a timeout, so a catch-up reads it from the stream itself.
 

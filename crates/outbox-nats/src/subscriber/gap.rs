@@ -29,7 +29,7 @@ pub(super) async fn check_pull(
         Some(LastAck { message, .. }) if mode != Mode::CheckConsumer => Ok(PullCheck {
             verdict: Verdict::NoGap { after: message.stream_seq, confirmation: Confirmation::FireAndForget },
             consumer_created_at: message.consumer_created_at,
-            has_rival: false,
+            has_competitor: false,
         }),
         _ => check_with_consumer(api, messages, preceding_ack).await,
     }
@@ -41,7 +41,7 @@ pub(super) struct PullCheck {
     /// The consumer's creation time.
     pub(super) consumer_created_at: String,
     /// Another subscriber was seen to be pulling too.
-    pub(super) has_rival: bool,
+    pub(super) has_competitor: bool,
 }
 
 pub(super) enum Verdict {
@@ -60,7 +60,7 @@ async fn check_with_consumer(
 ) -> Result<PullCheck, SubscribeError> {
     // Read the consumer's state after the pull; otherwise a delivery to another subscriber in between is missed.
     let info = durable::ensure(api).await?;
-    let has_rival = is_another_subscriber_pulling(&info, messages);
+    let has_competitor = is_another_subscriber_pulling(&info, messages);
     let consumer_created_at = info.created.clone();
 
     let confirmation = Confirmation::WaitForReply;
@@ -71,7 +71,7 @@ async fn check_with_consumer(
     } else {
         Verdict::PossibleGap(Box::new(info))
     };
-    Ok(PullCheck { verdict, consumer_created_at, has_rival })
+    Ok(PullCheck { verdict, consumer_created_at, has_competitor })
 }
 
 /// Whether another subscriber is waiting in a pull, or has been given messages after these.

@@ -6,7 +6,7 @@
 //! [`NatsSubscriber`] connects on demand, and combines three parts:
 //! - `Reader` forms batches without gaps, and acknowledges them.
 //! - `Positions` reports which stream sequences each batch covers, so that the application can notice lost messages.
-//! - `Standby` waits while a *rival*, another subscriber of the same consumer, is pulling.
+//! - `Standby` waits while a competing subscriber of the same consumer is pulling.
 //!
 //! Opening a session and calling the server produce large futures. `Box::pin` keeps them out of the callers' futures.
 
@@ -52,7 +52,7 @@ use self::observer::Activity;
 use self::positions::Positions;
 use self::pull::Pulled;
 use self::reader::Reader;
-use self::standby::{Rival, Standby};
+use self::standby::{Competitor, Standby};
 use crate::connection::{ConnectionManager, Session};
 use crate::encode::decode_name;
 use crate::provision::{Provisioner, Side};
@@ -117,10 +117,10 @@ impl Attachment {
     }
 }
 
-/// Whether this subscriber or a rival pulls from the consumer.
+/// Whether this subscriber or a competitor pulls from the consumer.
 enum Role {
     Active,
-    /// A rival is pulling. This subscriber finishes the reader's work, and then waits for the rival to stop.
+    /// A competitor is pulling. This subscriber finishes the reader's work, and then waits for the competitor to stop.
     StandingBy(Standby),
 }
 
@@ -160,24 +160,24 @@ impl NatsSubscriber {
         self.reader.forget_last_ack();
         self.positions.start_over(&info);
 
-        // This subscriber is not pulling at the moment, so a waiting pull request is taken for a rival's.
-        let has_rival = info.num_waiting > 0;
-        self.role = if has_rival { Role::StandingBy(Standby::new()) } else { Role::Active };
+        // This subscriber is not pulling at the moment, so a waiting pull request is taken for a competitor's.
+        let has_competitor = info.num_waiting > 0;
+        self.role = if has_competitor { Role::StandingBy(Standby::new()) } else { Role::Active };
         Ok(())
     }
 
-    /// Returns the next messages. A standby first finishes the reader's work, and then returns none while the rival is
-    /// active.
+    /// Returns the next messages. A standby first finishes the reader's work, and then returns none while the
+    /// competitor is active.
     async fn next_batch(&mut self, session: &Session, max: usize) -> Result<Vec<Pulled>, SubscribeError> {
         let api = self.subscription.api(session);
 
         if let Role::StandingBy(standby) = &mut self.role
             && !self.reader.has_unfinished_work()
         {
-            match standby.watch_rival(&api).await? {
-                Rival::Active => return Ok(Vec::new()),
-                // Take over, starting with the messages that the rival has left unacknowledged.
-                Rival::Silent => {
+            match standby.watch_competitor(&api).await? {
+                Competitor::Active => return Ok(Vec::new()),
+                // Take over, starting with the messages that the competitor has left unacknowledged.
+                Competitor::Silent => {
                     self.role = Role::Active;
                     self.reader.request_catch_up();
                 }
@@ -185,7 +185,7 @@ impl NatsSubscriber {
         }
 
         let batch = self.reader.next_batch(&api, max.min(self.max_batch)).await?;
-        if batch.has_rival {
+        if batch.has_competitor {
             self.role = Role::StandingBy(Standby::new());
         }
 
@@ -259,7 +259,7 @@ impl Subscriber for NatsSubscriber {
         let api = self.subscription.api(&session);
 
         // While pulls follow each other without a gap, the reader never asks for the consumer's state, and so would
-        // miss a changed setting or a waiting rival. This method runs every few seconds, a good pace for that check.
+        // miss a changed setting or a waiting competitor. This method runs every few seconds, often enough to check.
         self.reader.request_consumer_check();
 
         let activity = match self.role {

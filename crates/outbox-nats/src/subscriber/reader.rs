@@ -12,7 +12,7 @@
 //!    discards the pull, returns 11 to 15 from the stream in one or more batches, and then acknowledges 15.
 //! 3. A pull takes new messages from the consumer. If it may have skipped some, it starts a catch-up instead.
 //!
-//! The messages that the next acknowledgement will cover are the *pending range*. In the example, that is 11 to 15.
+//! The messages 11 to 15 are then pending: the next acknowledgement will cover them.
 
 use std::mem;
 
@@ -169,7 +169,8 @@ impl Reader {
 
         // An acknowledgement is evidence only for the pull that directly follows it.
         let last_ack = self.last_ack.take();
-        let PullCheck { verdict, consumer_created_at, has_rival } = check_pull(api, &messages, last_ack, mode).await?;
+        let PullCheck { verdict, consumer_created_at, has_competitor } =
+            check_pull(api, &messages, last_ack, mode).await?;
         let pending = PendingRange::ending_at(ack_target, consumer_created_at);
 
         let batch = match verdict {
@@ -186,8 +187,8 @@ impl Reader {
             }
         };
 
-        // Tell the caller whether the check has seen a rival: another subscriber that pulls from this consumer.
-        Ok(Batch { has_rival, ..batch })
+        // Tell the caller whether the check has seen a competing subscriber pull from this consumer.
+        Ok(Batch { has_competitor, ..batch })
     }
 
     /// Reads the next batch of a catch-up. The state must be `Idle`.

@@ -31,7 +31,7 @@ impl Standby {
     }
 
     /// Polls the consumer for up to a second, to find out whether the other subscriber has stopped.
-    pub(super) async fn watch_rival(&mut self, api: &Api<'_>) -> Result<Rival, SubscribeError> {
+    pub(super) async fn watch_competitor(&mut self, api: &Api<'_>) -> Result<Competitor, SubscribeError> {
         for _ in 0..POLLS {
             sleep(POLL_INTERVAL).await;
             let info = durable::ensure(api).await?;
@@ -44,15 +44,15 @@ impl Standby {
             if has_moved || info.num_waiting > 0 {
                 self.active_at = Instant::now();
             } else if self.active_at.elapsed() >= SILENCE {
-                return Ok(Rival::Silent);
+                return Ok(Competitor::Silent);
             }
         }
-        Ok(Rival::Active)
+        Ok(Competitor::Active)
     }
 }
 
 /// The state of the other subscriber.
-pub(super) enum Rival {
+pub(super) enum Competitor {
     Active,
     /// It has neither pulled nor acknowledged for [`SILENCE`], so this subscriber must take over.
     Silent,

@@ -80,7 +80,7 @@ async fn hundreds_of_events_are_sent_in_one_batch_only_while_the_stream_allows_b
         set_stream(&namespace, "UPDATE", json!({ "allow_batched": false })).await;
         assert_eq!(drain(&publisher, &events[700..]).await, (5, None));
         assert_stored(&namespace, &events).await;
-        // One trial call and one batch.
+        // One call with a test batch, and one batch.
         calls == 2
     })
     .await;

@@ -1,6 +1,6 @@
 //! Works out how the old relay finds the rows that it must send.
 //!
-//! A polling relay usually has a *marker*: a column that it changes from a pending value to a published one, such
+//! A polling relay usually has a marker column, which it changes from a pending value to a published one, such
 //! as `published_at` from NULL to the time, or `status` from `new` to `sent`. A cut-over sets the marker in each new
 //! row to hide the row from the old relay. With a wrong marker, both relays would send the row.
 //!

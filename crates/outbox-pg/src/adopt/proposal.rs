@@ -1,14 +1,14 @@
 //! Proposes a mapping for an existing outbox table, and reviews a mapping against the table's definition.
 //!
 //! [`Proposal::infer`] builds a mapping in four steps:
-//! 1. It finds a source for each field of an event. If the table has the *shape* (the columns) of a known framework,
-//!    the shape supplies them. Otherwise `infer::fields` guesses them from names, types and sampled rows.
+//! 1. It finds a source for each field of an event. If the table has the columns of a known framework, its `Shape`
+//!    supplies them. Otherwise `infer::fields` guesses them from names, types and sampled rows.
 //! 2. If the framework stores each event several times, such as once for each listener, it adds a filter that selects
 //!    one of the duplicates. The discriminator is the column that tells them apart.
 //! 3. It sets the options that follow from the sources, such as additional headers and the time zone.
 //! 4. It reviews the result like a mapping that the user wrote, which adds the caveats.
 //!
-//! Each inferred key comes with *evidence*, a short reason for the user. A required key without a guess is
+//! Each inferred key comes with a short reason for the user, its `Evidence`. A required key without a guess is
 //! unresolved.
 
 use super::guess::Evidence;

@@ -1,7 +1,7 @@
 //! Keeps track of the columns and JSON members from which a field of an event can still be read, and finds them by
 //! name.
 //!
-//! The inference rules share one [`Search`]. A rule *claims* the column that it chooses, so that no later rule uses it.
+//! The inference rules share one [`Search`]. Once a rule has claimed a column, no later rule uses it.
 
 use super::members::{self, JsonMember};
 use super::names;

@@ -5,8 +5,8 @@
 //! statement. This module instead uses SQL `PREPARE`, with a hash of the text as the name. That name refers to the
 //! right statement or to none.
 //!
-//! [`transaction`] sends several statements as one *message*, which takes one round trip. The outcomes of earlier
-//! messages decide its `Mode`:
+//! [`transaction`] sends several statements in one protocol message, which takes one round trip. The outcomes of
+//! earlier messages decide its `Mode`:
 //!
 //! | Mode | Situation | SQL for each statement |
 //! |---|---|---|

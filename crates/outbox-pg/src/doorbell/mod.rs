@@ -53,9 +53,9 @@
 //!    started after `T`, and it disregards the reads that started earlier. A route without buckets has nothing to
 //!    read. If a read finds events, the relay wakes, unless commits are rare and known to notify.
 //! 6. **Every later notification makes the event's owner read.** That read starts after the event is visible (F3).
-//!    - Before each read, a route *announces* its buckets: it tells the doorbell which ones it owns. It also reads
-//!      whenever it gains one. If it has announced the event's bucket when the hint arrives, it is asked to read. If
-//!      not, its first read of that bucket is yet to start.
+//!    - Before each read, a route announces to the doorbell which buckets it owns. It also reads whenever it gains one.
+//!      If it has announced the event's bucket when the hint arrives, it is asked to read. If not, its first read of
+//!      that bucket is yet to start.
 //!    - A route that has announced nothing reads after every hint. So does every route if the hint cannot be parsed.
 //!    - A transaction's events become visible together, so a route reads once for all of its hints.
 //! 7. **After a notification, the commit rate decides whether the relay wakes.**

@@ -7,8 +7,8 @@
 //! - Before the relay sleeps, and periodically while it sleeps, it requests a read from all routes.
 //!
 //! A read that was already running when a request came may miss the commit in question. Each request therefore
-//! increments the route's *generation*, and each read notes the generation at its start. A route is *idle* only once a
-//! read of the current generation has left nothing to read.
+//! increments the route's generation counter, and each read notes the generation at its start. A route counts as idle
+//! only once a read of the current generation has left nothing to read.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering::Relaxed};

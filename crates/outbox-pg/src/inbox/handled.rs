@@ -1,8 +1,8 @@
 //! The record of which event types any version of a consumer handles.
 //!
 //! During a rolling deploy, a replica can get an event whose handler only other replicas have. It must not skip that
-//! event. Each replica therefore records its handled types periodically. A type that was recorded recently is *live*,
-//! and its events wait for a replica that has the handler.
+//! event. Each replica therefore records its handled types periodically. A type stays live for a while after that, and
+//! its events wait for a replica that has the handler.
 
 use std::time::Duration;
 

@@ -6,7 +6,7 @@
 //!
 //! The statement can also advance the consumer's positions. The batch's [`Intent`] carries one span per partition.
 //!
-//! Suppose that a position is 100. The span 100..120 *continues* it, and so does the redelivered span 90..120. The span
+//! Suppose that a position is 100. The span 100..120 continues it, and so does the redelivered span 90..120. The span
 //! 110..120 does not, because ten messages would be missing, and neither does one from a recreated stream or topic. If
 //! any span does not continue its position, the statement stores nothing.
 //!
@@ -158,7 +158,7 @@ impl Inserter<'_> {
 
         let query = self.query(rows, intent).persistent(is_named);
 
-        // Read to the end of the response, because an implicit transaction can fail to commit after the row has arrived.
+        // Read the whole response, because an implicit transaction can fail to commit after the row has arrived.
         let row = conn.fetch_all(query).await?.pop().ok_or(sqlx::Error::RowNotFound)?;
 
         if let Some(advance) = intent.advance() {

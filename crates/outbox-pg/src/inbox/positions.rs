@@ -3,8 +3,8 @@
 //! A `Watermark` is the row with one partition's position. Comparing the table with the broker shows that the database
 //! has lost acknowledged messages, or that the broker has deleted unread ones.
 //!
-//! A position belongs to one *log*: a stream or topic at the broker. If that is recreated, it is a new log with another
-//! identity, in which the old position means nothing.
+//! A position belongs to one of the broker's logs, such as a stream or topic. If that is recreated, it is a new log
+//! with another identity, in which the old position means nothing.
 //!
 //! Normally the statement that stores a batch also advances the positions. It cannot if a partition has no row yet, if
 //! the batch starts beyond the position, or if it comes from a new log. The consumer then decides what to do, in

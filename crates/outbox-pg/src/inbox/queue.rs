@@ -1,8 +1,8 @@
 //! Keeps a consumer's local queue.
 //!
-//! 1. The consumer stores each batch of messages here, and only then acknowledges it to the broker. Its processes take
-//!    the *queue's lock*, so that they store one batch at a time. The inbox shows which messages are duplicates.
-//! 2. A relay passes the queued events to the handlers. Each handler's transaction *completes* its event: removes it.
+//! 1. The consumer stores each batch of messages here, and only then acknowledges it to the broker. Its processes lock
+//!    the queue, so that they store one batch at a time. The inbox shows which messages are duplicates.
+//! 2. A relay passes the queued events to the handlers. Each handler's transaction completes its event by removing it.
 //!
 //! [`LocalQueue`] is the entry point for all of this, and has one `impl` block for each task.
 
@@ -108,8 +108,8 @@ impl LocalQueue {
 
     /// Sets whether connections go directly to the server, and not through a transaction pooler.
     ///
-    /// If `true`, storing a batch of new events takes one round trip, with a named statement and no explicit transaction. In return,
-    /// no timeout applies if it must wait for a lock on a whole table.
+    /// If `true`, storing a batch of new events takes one round trip, with a named statement and no explicit
+    /// transaction. In return, no timeout applies if it must wait for a lock on a whole table.
     pub const fn set_direct(&mut self, is_direct: bool) {
         self.insert_mode = if is_direct { Mode::Direct } else { Mode::LockFirst };
     }
@@ -129,8 +129,8 @@ impl LocalQueue {
 /// Storing received messages.
 ///
 /// With each batch, the consumer can store its positions, which say how far it has read each partition at the broker.
-/// An `Advance` says which range the batch covers. The batch is *discontinuous* if that would leave a gap after a
-/// position, and then nothing is stored.
+/// An `Advance` says which range the batch covers. A discontinuous batch would leave a gap after a position, so none of
+/// it is stored.
 ///
 /// A message whose ID is in the inbox may be a duplicate or a different event. `store_if_new` then stores nothing. The
 /// consumer takes the local queue's lock, compares the messages with the `known` entries, and calls `store_at`.
@@ -265,7 +265,7 @@ impl LocalQueue {
 /// 3. The consumer takes the message (an `Undecodable`) out of the local queue, decodes it, and stores the resulting
 ///    `Delivery`.
 ///
-/// If the message's aggregate is known, its placeholder *waits* there instead, and the relay tries to deliver it.
+/// If the message's aggregate is known, its placeholder waits there instead, and the relay tries to deliver it.
 impl LocalQueue {
     /// Turns `event`, which has the ID and the aggregate of `message`, into its waiting placeholder.
     pub fn make_waiting_message(event: &mut Received, message: &Undecodable) {
@@ -331,11 +331,11 @@ impl LocalQueue {
 
 /// Handling the queued events.
 impl LocalQueue {
-    /// Counts the backlog, up to `limit`. A blocked event counts, but its *followers*, the later events of its
-    /// aggregate, do not. Otherwise one aggregate could fill the local queue and stop all others.
+    /// Counts the backlog, up to `limit`. A blocked event counts, but the events that follow it in its aggregate do
+    /// not. Otherwise one aggregate could fill the local queue and stop all others.
     ///
-    /// A count resumes at the oldest event that the previous one has counted, so followers and deleted rows are not read
-    /// again and again. Followers may therefore stay uncounted while they drain.
+    /// A count resumes at the oldest event that the previous one has counted, so followers and deleted rows are not
+    /// read again and again. Followers may therefore stay uncounted while they drain.
     ///
     /// # Errors
     /// Returns the database error.

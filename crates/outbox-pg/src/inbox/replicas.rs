@@ -1,6 +1,6 @@
 //! The table `replicas`, with which the consumers in one database detect conflicting configurations.
 //!
-//! A replica is one process of a consumer. It records two *claims*, and renews them periodically:
+//! A replica is one process of a consumer. It periodically renews two claims:
 //!
 //! - A claim to its subscription. Two consumers with one subscription would each get only some of its messages.
 //! - A claim to the schema of its local queue. Two consumers with one schema would handle each other's events.
@@ -227,7 +227,7 @@ pub struct Predecessor {
 
 /// One replica's claim to the schema of its local queue.
 ///
-/// A consumer's *identity* is its name, its subscriptions and its handler. A deploy may change any of them, so only a
+/// A consumer is identified by its name, its subscriptions and its handler. A deploy may change any of them, so only a
 /// replica that shares none with the schema's recent replicas belongs to another consumer.
 #[derive(Debug, Clone)]
 pub struct SchemaClaim {

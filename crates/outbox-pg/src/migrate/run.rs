@@ -1,7 +1,7 @@
 //! Runs the migrations of a schema, forwards or backwards.
 //!
-//! A *step* is one migration. Its *record* is a row of `_sqlx_migrations` that says that it has been applied, and its
-//! objects are the tables, indexes and functions that it creates.
+//! Each step is one migration. It creates objects, such as tables, indexes and functions, and a record in
+//! `_sqlx_migrations` that says that it has been applied.
 
 use std::time::Instant;
 

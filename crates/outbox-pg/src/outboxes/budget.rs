@@ -1,10 +1,10 @@
 //! Divides a process's connections among its uses, so that no use can starve another.
 //!
-//! A [`Budget`] has three *parts*: *short* for brief queries, *spare* for what must not wait behind deliveries, and
-//! *work* for the relays. To use a connection, a caller needs two things:
+//! A [`Budget`] is divided into three parts: `short` for brief queries, `spare` for what must not wait behind
+//! deliveries, and `work` for the relays. To use a connection, a caller needs two things:
 //!
 //! 1. [`Permits`]: one from the part's semaphore, and one for each further limit that applies within that part.
-//! 2. A *slot* in the cache of open connections. Idle connections have slots too, and the cache closes one if it must.
+//! 2. A slot in the cache of open connections. Idle connections have slots too, and the cache closes one if it must.
 //!
 //! A caller that takes its connection from the cache gets the slot with it, and asks here only for the permits. One
 //! that opens its own connection asks for a [`Reservation`], which holds both.

@@ -1,8 +1,8 @@
 //! The database side of serving many outboxes from one process: a connection [`Budget`], discovery queries, and a
 //! [`Watcher`] that finds the outboxes with work. Use them through `outbox_relay::outboxes`.
 //!
-//! An outbox without work *sleeps*: it has no relay, no lease and no connection. An outbox with recent work is
-//! *awake*: an ordinary relay runs on it, and borrows a connection for each call.
+//! An outbox without work sleeps, with no relay, no lease and no connection. Work wakes it: an ordinary relay then runs
+//! on it, and borrows a connection for each call.
 //!
 //! Each lease carries its process's load, and the owner hands an outbox to a less loaded process. These designs were
 //! rejected:

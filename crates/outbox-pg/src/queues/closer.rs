@@ -4,7 +4,7 @@
 //! transactions:
 //!
 //! 1. A recount refreshes the numbers of events, and blocks nobody.
-//! 2. If a leftover is empty or nearly so, a *closing* blocks new copies, counts again and closes it.
+//! 2. If a leftover is empty or nearly so, a closing transaction blocks new copies, counts again and closes it.
 //!
 //! Each reports to the `Tracker`. An acquisition can report newer leftovers in the meantime. A report therefore names
 //! the version that it is based on, and is ignored if that is old.

@@ -4,7 +4,7 @@
 //!
 //! Suppose that a destination's queue is turned off while it still has events:
 //!
-//! 1. The queue becomes a *leftover*: it exists, but is no longer configured.
+//! 1. The queue is left over: it exists, but is no longer configured.
 //! 2. The relay goes on copying the destination's events into it, behind the older ones.
 //! 3. Once it is empty, the relay closes it to copies, and sends directly from then on.
 //!

@@ -2,7 +2,7 @@
 //!
 //! Events get into a queue in two ways:
 //!
-//! - A relay makes a *live copy* of each event that it publishes, while the queue is active.
+//! - A relay copies each event live, as it publishes it, while the queue is active.
 //! - An operator can backfill the queue with older events, from the outbox's history.
 
 use std::time::{Duration, SystemTime};

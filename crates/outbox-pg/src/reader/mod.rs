@@ -11,7 +11,7 @@
 //! below the cursor is the *look-back*. A *sampled read* lists the server's locks, which is slow, and can advance the
 //! watermark (steps 1 to 8). A lane that has caught up mostly uses *quick reads*, which do neither (step 9).
 //!
-//! A *key* identifies an aggregate, whose events stay in order. The *full sweep* periodically rescans the whole table.
+//! Each key identifies an aggregate, whose events stay in order. A sweep periodically rescans the whole table.
 //!
 //! # The watermark argument
 //!

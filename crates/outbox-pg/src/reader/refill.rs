@@ -1,4 +1,4 @@
-//! The *refill*: reloads by key the events that the relay has spilled, or has asked a read to skip.
+//! Refills the relay's buffer: reloads by key the events that it has spilled, or has asked a read to skip.
 
 use outbox_core::{Claimed, ReadBatch, StoreError};
 use sqlx::AssertSqlSafe;

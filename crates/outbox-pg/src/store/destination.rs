@@ -8,8 +8,8 @@
 //! The store cannot tell a deliberate change from a stray relay, so either takes over when the owners stop. The
 //! exception is a relay that prints, to `stdout:` or into a `memory:` channel, which is most likely a trial:
 //!
-//! - A route is *delivered* once a relay without `stdout:` has joined it. When the routes change, so is each route that
-//!   may receive its events. A relay with `stdout:` never takes a delivered route.
+//! - A route counts as delivered once a relay without `stdout:` has joined it. When the routes change, so does each
+//!   route that may receive its events. A relay with `stdout:` never takes a delivered route.
 //! - `memory:` delivers a route too, so it is barred by a second entry, which only relays that do not print record.
 //! - Any other relay ends the leases of printing relays instead of standing by for them.
 //!

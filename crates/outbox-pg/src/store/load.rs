@@ -1,12 +1,12 @@
 //! Balances busy outboxes among processes that each serve many of them.
 //!
-//! A process has one [`Load`], and a [`Candidate`] for each outbox. An outbox is *busy* if it has enough events to be
-//! worth moving. Its *rank* in a process is the number of that process's other busy outboxes, so lower is better.
+//! A process has one [`Load`], and a [`Candidate`] for each outbox. Only an outbox with enough events to be worth
+//! moving counts as busy. A process ranks itself for it by the number of its other busy outboxes; lower is better.
 //!
 //! 1. The relay that delivers a busy outbox stores its rank with its lease, where the other processes can read it.
-//! 2. A process that would have a lower rank *claims* the outbox, by starting a relay on it too.
-//! 3. At each lease renewal, both relays compare their rank with that of the best other relay, the *rival*.
-//! 4. The one that is *outranked* finishes its work in flight and releases its events to the other, as in any
+//! 2. A process that would have a lower rank competes for the outbox, by starting a relay on it too.
+//! 3. At each lease renewal, both relays compare their rank with that of their best competitor.
+//! 4. The outranked relay finishes its work in flight and releases its events to the other, as in any
 //!    rebalance. Ranks therefore affect only who delivers, not the fencing that protects against a former owner.
 
 use std::collections::HashSet;
@@ -76,14 +76,14 @@ pub enum Usage {
 
 /// The best rank among a route's other relays.
 #[derive(Debug, Clone, Copy)]
-pub(super) struct Rival {
+pub(super) struct Competitor {
     pub(super) rank: u32,
     /// It joined first, so it wins a tie.
     pub(super) is_older: bool,
 }
 
-impl Rival {
-    /// Whether the rival takes the outbox from a relay with this rank.
+impl Competitor {
+    /// Whether the competitor takes the outbox from a relay with this rank.
     const fn beats(self, rank: u32) -> bool {
         self.rank < rank || (self.rank == rank && self.is_older)
     }
@@ -99,7 +99,7 @@ pub struct Candidate {
 #[derive(Debug, Default)]
 struct State {
     usage: Usage,
-    /// The outbox's routes that this process leaves to a rival. Each route has its own lease and its own rival.
+    /// The outbox's routes that this process leaves to a competitor. Each route has its own lease and competitor.
     outranked: HashSet<String>,
 }
 
@@ -130,19 +130,19 @@ impl Candidate {
         self.load.rank(self.state.lock().counted_as())
     }
 
-    /// Decides, after a renewal, whether this process leaves the route to its `rival`.
+    /// Decides, after a renewal, whether this process leaves the route to its `competitor`.
     ///
-    /// Once the process has lost one route of the outbox, it leaves every route that has a rival, whatever the ranks.
-    /// The outbox therefore does not move back when the loads change.
+    /// Once the process has lost one route of the outbox, it leaves every route that has a competitor, whatever the
+    /// ranks. The outbox therefore does not move back when the loads change.
     ///
-    /// The process returns to a route when the rival disappears. That happens if the rival fails, or if it has lost
-    /// too, because a loser stores no rank. The outbox therefore never stays without an owner.
-    pub(super) fn record_rival(&self, route: &str, rival: Option<Rival>) {
+    /// The process returns to a route when the competitor disappears. That happens if the competitor fails, or if it
+    /// has lost too, because a loser stores no rank. The outbox therefore never stays without an owner.
+    pub(super) fn record_competitor(&self, route: &str, competitor: Option<Competitor>) {
         self.change(|state| {
             let has_lost_before = !state.outranked.is_empty();
             let own_rank = self.load.rank(state.usage);
-            let loses = match rival {
-                Some(rival) => has_lost_before || own_rank.is_some_and(|rank| rival.beats(rank)),
+            let loses = match competitor {
+                Some(competitor) => has_lost_before || own_rank.is_some_and(|rank| competitor.beats(rank)),
                 None => false,
             };
 
@@ -187,15 +187,15 @@ mod tests {
         (0..count).map(|_| load.candidate()).inspect(|candidate| candidate.set_usage(Usage::Busy)).collect()
     }
 
-    const fn claim(rank: u32) -> Rival {
-        Rival { rank, is_older: false }
+    const fn claim(rank: u32) -> Competitor {
+        Competitor { rank, is_older: false }
     }
 
     #[test]
     fn owner_gives_up_outboxes_only_until_the_loads_are_level() {
         let load = Load::default();
         let outboxes = busy(&load, 9);
-        outboxes.iter().for_each(|outbox| outbox.record_rival("orders", Some(claim(3))));
+        outboxes.iter().for_each(|outbox| outbox.record_competitor("orders", Some(claim(3))));
         assert_eq!(outboxes.iter().filter(|outbox| outbox.is_outranked()).count(), 5);
         assert_eq!(load.busy(), 4);
         drop(outboxes);
@@ -214,22 +214,22 @@ mod tests {
     #[test]
     fn tie_goes_to_the_older_relay() {
         let outboxes = busy(&Load::default(), 2);
-        outboxes[0].record_rival("orders", Some(claim(1)));
+        outboxes[0].record_competitor("orders", Some(claim(1)));
         assert_eq!(outboxes[0].rank(), Some(1));
-        outboxes[0].record_rival("orders", Some(Rival { rank: 1, is_older: true }));
+        outboxes[0].record_competitor("orders", Some(Competitor { rank: 1, is_older: true }));
         assert_eq!(outboxes[0].rank(), None);
     }
 
     #[test]
-    fn loser_leaves_every_route_that_has_a_rival_and_returns_when_none_has() {
+    fn loser_leaves_every_route_that_has_a_competitor_and_returns_when_none_has() {
         let outboxes = busy(&Load::default(), 2);
         let outbox = &outboxes[0];
-        outbox.record_rival("orders", Some(claim(0)));
-        outbox.record_rival("audit", Some(claim(7)));
+        outbox.record_competitor("orders", Some(claim(0)));
+        outbox.record_competitor("audit", Some(claim(7)));
         assert!(outbox.is_outranked_on("orders") && outbox.is_outranked_on("audit"));
-        outbox.record_rival("orders", None);
+        outbox.record_competitor("orders", None);
         assert!(!outbox.is_outranked_on("orders") && outbox.is_outranked_on("audit"));
-        outbox.record_rival("audit", None);
+        outbox.record_competitor("audit", None);
         assert_eq!(outbox.rank(), Some(1));
     }
 }

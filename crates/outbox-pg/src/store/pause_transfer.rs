@@ -2,8 +2,7 @@
 //!
 //! An operator pauses a route by name. If a deploy then renames `orders` to `sales`, or changes the filters, the paused
 //! events would be published by another route. When new routes become active, each route that may receive events of a
-//! paused route therefore inherits the pause, and is called its *heir*. That can pause more events than the operator
-//! did, but never fewer.
+//! paused route therefore inherits the pause. That can pause more events than the operator did, but never fewer.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -21,14 +20,14 @@ pub(super) fn transfer(pauses: &mut StoredPauses, old: &Routes, new: &Routes) ->
 
     let mut newly_paused = Vec::new();
     for (paused, pause) in before_change {
-        for heir in heirs(&paused, &pause, old, new) {
-            match pauses.get_mut(heir) {
-                // The operator has paused the heir too. That pause must not end when `paused` is resumed.
+        for new_route in inheriting_routes(&paused, &pause, old, new) {
+            match pauses.get_mut(new_route) {
+                // The operator has paused this route too. That pause must not end when `paused` is resumed.
                 Some(existing) if existing.is_from_operator() => {}
                 Some(existing) => existing.from.extend(pause.origins(&paused)),
                 None => {
-                    pauses.insert(heir.to_owned(), pause.inherited(&paused));
-                    newly_paused.push(heir.to_owned());
+                    pauses.insert(new_route.to_owned(), pause.inherited(&paused));
+                    newly_paused.push(new_route.to_owned());
                 }
             }
         }
@@ -92,8 +91,8 @@ impl StoredPause {
 }
 
 /// Returns the other routes in `new` that may receive events of the route `paused`.
-fn heirs<'r>(paused: &str, pause: &StoredPause, old: &Routes, new: &'r Routes) -> Vec<&'r str> {
-    let mut heirs = Vec::new();
+fn inheriting_routes<'r>(paused: &str, pause: &StoredPause, old: &Routes, new: &'r Routes) -> Vec<&'r str> {
+    let mut inheriting = Vec::new();
     for (name, _) in new.iter().filter(|(name, _)| *name != paused) {
         let route = ListedRoute { list: new, name };
 
@@ -107,10 +106,10 @@ fn heirs<'r>(paused: &str, pause: &StoredPause, old: &Routes, new: &'r Routes) -
         };
 
         if takes_routed || takes_unrouted {
-            heirs.push(name);
+            inheriting.push(name);
         }
     }
-    heirs
+    inheriting
 }
 
 #[cfg(test)]
@@ -183,8 +182,8 @@ mod tests {
             transfer(&mut pauses, &old, &new);
             for (aggregate_type, event_type) in names.iter().flat_map(|one| names.map(|other| (one, other))) {
                 let route = |routes: &Routes| routes.index_of(aggregate_type, event_type).map(|at| ["x", "y", "z"][at]);
-                if let (Some("y"), Some(heir)) = (route(&old), route(&new)) {
-                    assert!(pauses.contains_key(heir), "{aggregate_type} {event_type}: {old:?} to {new:?}");
+                if let (Some("y"), Some(new_route)) = (route(&old), route(&new)) {
+                    assert!(pauses.contains_key(new_route), "{aggregate_type} {event_type}: {old:?} to {new:?}");
                 }
             }
         }

@@ -52,7 +52,7 @@ pub(super) async fn renew(
         standing.share = 0;
     }
 
-    relay.reports.record_rival(route, roster.rival());
+    relay.reports.record_competitor(route, roster.competitor());
 
     let is_paused = roster.is_paused || waits_for_queue;
     Ok(Renewal::Held { standing, is_paused, peers: roster.into_peers(relay.reports.has_fault()) })

@@ -10,7 +10,7 @@ use outbox_core::unstable::LeaseState;
 use outbox_core::{Condition, RouteReport};
 use parking_lot::Mutex;
 
-use crate::store::load::{Candidate, Rival};
+use crate::store::load::{Candidate, Competitor};
 
 /// Each route's latest report.
 #[derive(Debug, Default)]
@@ -62,14 +62,14 @@ impl Reports {
         self.own.lock().values().any(|report| report.fault.is_some())
     }
 
-    /// Records the least busy of the route's other relays, the `rival`. If its process is less busy than this one,
+    /// Records the least busy of the route's other relays, the `competitor`. If its process is less busy than this one,
     /// [`has_yielded`](Self::has_yielded) becomes true.
-    pub(super) fn record_rival(&self, route: &str, rival: Option<Rival>) {
+    pub(super) fn record_competitor(&self, route: &str, competitor: Option<Competitor>) {
         let Some(candidate) = &self.candidate else { return };
 
-        // A relay that has failed to deliver ignores a rival, because it needs buckets to find out whether it has
+        // A relay that has failed to deliver ignores a competitor, because it needs buckets to find out whether it has
         // recovered.
-        let rival = if self.has_fault() { None } else { rival };
-        candidate.record_rival(route, rival);
+        let competitor = if self.has_fault() { None } else { competitor };
+        candidate.record_competitor(route, competitor);
     }
 }

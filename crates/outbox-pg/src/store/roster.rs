@@ -19,7 +19,7 @@ use outbox_core::{Peers, Standing, fair_share};
 use sqlx::Row as _;
 use sqlx::postgres::PgRow;
 
-use crate::store::load::Rival;
+use crate::store::load::Competitor;
 
 /// The rows of `renew.sql`.
 #[derive(Debug)]
@@ -72,11 +72,11 @@ impl Roster {
 
     /// Returns the peer with the lowest rank. On a tie, one that is older than this relay comes first. A peer that has
     /// not renewed recently is left out, because it may have crashed.
-    pub(super) fn rival(&self) -> Option<Rival> {
+    pub(super) fn competitor(&self) -> Option<Competitor> {
         self.peers()
             .filter(|peer| peer.is_recent)
-            .filter_map(|peer| Some(Rival { rank: peer.state.rank?, is_older: peer.is_older }))
-            .min_by_key(|rival| (rival.rank, !rival.is_older))
+            .filter_map(|peer| Some(Competitor { rank: peer.state.rank?, is_older: peer.is_older }))
+            .min_by_key(|competitor| (competitor.rank, !competitor.is_older))
     }
 
     /// Summarizes the other relays. If this relay `has_fault`, the summary says whether any could deliver instead.

@@ -1,12 +1,12 @@
 //! Turns the records of the replication stream into events, and tracks the stream position. Performs no I/O.
 //!
-//! The server sends whole transactions in commit order: `Begin`, then the transaction's *items* (inserts and logical
-//! messages), then `Commit`. Before the first insert into a table, and after the table changes, it describes the
-//! columns in `Type` and `Relation` records.
+//! The server sends whole transactions in commit order: `Begin`, then the transaction's inserts and logical messages,
+//! then `Commit`. Before the first insert into a table, and after the table changes, it describes the columns in `Type`
+//! and `Relation` records.
 //!
-//! A `Position` is the LSN of a transaction's commit and the number of its items that are done. Capture can therefore
-//! stop in the middle of a large transaction. After a restart, the server sends that transaction again from its
-//! beginning, and the decoder skips the items up to the stored position.
+//! A `Position` is the LSN of a transaction's commit and the number of its items (inserts and messages) that are done.
+//! Capture can therefore stop in the middle of a large transaction. After a restart, the server sends that transaction
+//! again from its beginning, and the decoder skips the items up to the stored position.
 
 use std::collections::BTreeMap;
 

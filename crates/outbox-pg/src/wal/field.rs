@@ -7,7 +7,7 @@
 //! event_type = { column = "body", path = ["type"], fallback = { value = "unknown" } }
 //! ```
 //!
-//! A source and its fallbacks form a *chain*, which is tried in order until one of them has a value.
+//! A source and its chain of fallbacks are tried in order, until one of them has a value.
 //!
 //! A missing JSON member is `NULL` for an optional field, and makes the row malformed for a required one. With a
 //! content type other than `application/json`, the payload is sent as bytes.

@@ -4,10 +4,10 @@
 //! soon as the writer is idle. If the batch fills up before then, reading pauses.
 //!
 //! A stream position passes through these stages:
-//! 1. *Decoded*: the events up to it are in a batch.
-//! 2. *Submitted*: that batch has been handed to the writer.
-//! 3. *Stored*: the writer has committed the events and the position, and has returned a `Checkpoint`.
-//! 4. *Acknowledged*: the reader has reported it to the server as flushed, so the replication slot advances and older
+//! 1. Decoded: the events up to it are in a batch.
+//! 2. Submitted: that batch has been handed to the writer.
+//! 3. Stored: the writer has committed the events and the position, and has returned a `Checkpoint`.
+//! 4. Acknowledged: the reader has reported it to the server as flushed, so the replication slot advances and older
 //!    WAL can be removed. [`PendingAck`] decides when that is safe.
 
 use std::convert::Infallible;

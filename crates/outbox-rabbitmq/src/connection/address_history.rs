@@ -7,17 +7,17 @@ use std::time::Duration;
 /// Remembers which of a host's addresses have failed, to decide which one to try first.
 ///
 /// A hostname may resolve to several nodes. A node that accepts TCP connections but fails the handshake, because it
-/// hangs or its certificate has expired, must not prevent failover to the others. An address is therefore *unproven*
-/// from the moment it is tried, until [`Self::record_handshake`] is called for it.
+/// hangs or its certificate has expired, must not prevent failover to the others. An address therefore counts as
+/// unverified from the moment it is tried, until [`Self::record_handshake`] is called for it.
 #[derive(Debug, Default)]
 pub(super) struct AddressHistory {
-    /// The unproven addresses, in the order in which to try them again.
-    unproven: Vec<SocketAddr>,
+    /// The unverified addresses, in the order in which to try them again.
+    unverified: Vec<SocketAddr>,
 }
 
 impl AddressHistory {
-    /// Connects to the first address that accepts. The unproven addresses come last, starting with the oldest failure.
-    /// Each gets an equal share of `timeout`, so an unreachable address cannot use up the time of the others.
+    /// Connects to the first address that accepts. The unverified addresses come last, starting with the oldest
+    /// failure. Each gets an equal share of `timeout`, so an unreachable address cannot use up the time of the others.
     pub(super) async fn connect_first<T, F: Future<Output = io::Result<T>>>(
         &mut self,
         mut addresses: Vec<SocketAddr>,
@@ -25,9 +25,9 @@ impl AddressHistory {
         connect: impl Fn(SocketAddr) -> F,
     ) -> io::Result<T> {
         // Forget the addresses to which the hostname no longer resolves.
-        self.unproven.retain(|unproven| addresses.contains(unproven));
+        self.unverified.retain(|unverified| addresses.contains(unverified));
         // An address that is not in the list has the position `None`, which sorts first.
-        addresses.sort_by_key(|address| self.unproven.iter().position(|unproven| unproven == address));
+        addresses.sort_by_key(|address| self.unverified.iter().position(|unverified| unverified == address));
 
         let address_count = u32::try_from(addresses.len()).unwrap_or(u32::MAX);
         let share = timeout / address_count.max(1);
@@ -36,7 +36,7 @@ impl AddressHistory {
 
         for address in addresses {
             // Both outcomes below add the address again, at its new position.
-            self.unproven.retain(|unproven| *unproven != address);
+            self.unverified.retain(|unverified| *unverified != address);
 
             let attempt = tokio::time::timeout(share, connect(address)).await;
             match attempt.unwrap_or_else(|_| Err(io::ErrorKind::TimedOut.into())) {
@@ -45,7 +45,7 @@ impl AddressHistory {
                     return Ok(stream);
                 }
                 Err(error) => {
-                    self.unproven.push(address);
+                    self.unverified.push(address);
                     failures_in_attempt += 1;
                     last_error = error;
                 }
@@ -61,12 +61,12 @@ impl AddressHistory {
     /// Suppose that A times out, and B then connects but has too little time left for its handshake. The next attempt
     /// tries B before A, so that B's handshake gets the whole timeout.
     fn record_reached(&mut self, address: SocketAddr, failures_in_attempt: usize) {
-        let from_earlier_attempts = self.unproven.len().saturating_sub(failures_in_attempt);
-        self.unproven.insert(from_earlier_attempts, address);
+        let from_earlier_attempts = self.unverified.len().saturating_sub(failures_in_attempt);
+        self.unverified.insert(from_earlier_attempts, address);
     }
 
     pub(super) fn record_handshake(&mut self, address: SocketAddr) {
-        self.unproven.retain(|unproven| *unproven != address);
+        self.unverified.retain(|unverified| *unverified != address);
     }
 }
 

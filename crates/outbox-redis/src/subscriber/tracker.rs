@@ -4,8 +4,8 @@
 //! consecutive, so the range starts just after the batch's predecessor.
 //!
 //! A batch has no predecessor if the stream has trimmed its older entries. An entry that is trimmed unread is lost, and
-//! is reported as a `Deletion`. `LossDetector` finds losses from the server's counters. Without those, it goes by the
-//! group's *pace*: a group that has kept up with the stream is taken to have lost nothing.
+//! is reported as a `Deletion`. `LossDetector` finds losses from the server's counters. Without those, a group that has
+//! kept up with the stream is taken to have lost nothing.
 
 use std::time::Duration;
 

@@ -3,11 +3,11 @@
 //! The relay may group the events of a failed request differently when it retries them, so each of them has a limit of
 //! its own. That limit only falls, and so a bad event ends up alone however the other events fare.
 //!
-//! Status 503 can mean an outage, too many requests, or a timeout that a smaller request would avoid. When every request
-//! gets it, the next ones carry a single event. An outage refuses those too, and so lowers no limit. Only events that
-//! keep getting it although the endpoint accepts others have their requests halved.
+//! Status 503 can mean an outage, too many requests, or a timeout that a smaller request would avoid. When every
+//! request gets it, the next ones carry a single event. An outage refuses those too, and so lowers no limit. Only
+//! events that keep getting it although the endpoint accepts others have their requests halved.
 //!
-//! Any other *refusal*, such as 429, usually means a rate limit, under which smaller requests would deliver less. But one
+//! Any other refusal, such as 429, usually means a rate limit, under which smaller requests would deliver less. But one
 //! event may cause it too. So every few refusals are followed at once by a probe, a request with a single event. A rate
 //! limit refuses that as well. Only if it is accepted are the refused events' requests halved.
 

@@ -1,10 +1,9 @@
 //! Encodes an event as an HTTP request. Performs no I/O and does not read the clock.
 //!
-//! A request's headers come from three sources. If two set the same name, the first in this list keeps it:
-//! 1. The message format, whose headers are called *system* headers.
-//! 2. The configuration, whose *fixed* headers are the same for every request.
-//! 3. The event's *own* headers, which its producer chose. One whose name is taken, or controls the request, is
-//!    renamed.
+//! A request's headers come from three places. If two set the same name, the first in this list keeps it:
+//! 1. The message format, which sets the system headers.
+//! 2. The configuration, whose fixed headers are the same for every request.
+//! 3. The event's own headers, which its producer chose. One whose name is taken, or controls the request, is renamed.
 
 mod array;
 mod received;

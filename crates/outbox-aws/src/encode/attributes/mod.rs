@@ -2,19 +2,19 @@
 //! SNS has the same rules for names and values, and discards a raw delivery to SQS that has more than ten attributes:
 //! <https://docs.aws.amazon.com/sns/latest/dg/sns-message-attributes.html>.
 //!
-//! A header that cannot have an attribute of its own is *packed*: it goes into a JSON object in the attribute
-//! `headers`. An SNS filter policy, which selects messages by their attributes, cannot see packed headers, and
-//! SNS discards a message that no filter matches. So on SNS, an event is rejected if a header that a filter may read
-//! finds no room. A route that sets headers has chosen those that filters read, and its events are not rejected.
+//! A header that cannot have an attribute of its own is packed into a JSON object in the attribute `headers`. An SNS
+//! filter policy, which selects messages by their attributes, cannot see packed headers, and SNS discards a message
+//! that no filter matches. So on SNS, an event is rejected if a header that a filter may read finds no room. A route
+//! that sets headers has chosen those that filters read, and its events are not rejected.
 //!
 //! A message has four kinds of header:
-//! - *Content* headers give the body's type and encoding. They are never packed.
-//! - *System* headers come from the message format.
-//! - *Route* headers are added by the route's configuration. If a message packs any header, it also packs all of
+//! - Content headers give the body's type and encoding. They are never packed.
+//! - System headers come from the message format.
+//! - Route headers are added by the route's configuration. If a message packs any header, it also packs all of
 //!   these, including those that have an attribute.
-//! - *Event* headers are added by the producer.
+//! - Event headers are added by the producer.
 //!
-//! Route and event headers together are the *custom* headers.
+//! The last two kinds are custom headers.
 //!
 //! The emulators do not enforce the rules of AWS, so the unit tests of this module cover them.
 

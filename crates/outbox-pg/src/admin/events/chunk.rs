@@ -1,9 +1,8 @@
 //! Divides a table into chunks: ranges of rows that one statement searches in milliseconds.
 //!
-//! A search goes through the chunks from the newest row to the oldest, and can stop after any of them. Chunks are
-//! ranges of *positions*. In most tables, the position is the row id. The history of published events is searched in
-//! order of publication, for which it has no index. There the physical location (`ctid`) serves as the position, and
-//! each partition is searched separately.
+//! A search goes through the chunks from the newest row to the oldest, and can stop after any of them. A row's position
+//! is usually its id. The history of published events is searched in order of publication, for which it has no index.
+//! There the physical location (`ctid`) serves as the position, and each partition is searched separately.
 //!
 //! The location only approximates that order, because a small row can fill free space in an earlier block. Each chunk
 //! of the history is therefore sorted. Its bounds are fixed, so that every page of a search sorts the same rows.

@@ -2,7 +2,7 @@
 //!
 //! An event can be in any of four tables, and relays move events between them during the erasure. A relay may also have
 //! read an event into memory. The erasure therefore holds the relays until its deletion has committed, after which they
-//! drop what they have read. A relay that has not noticed the hold is *unaware*, and may still send a deleted event.
+//! drop what they have read. A relay that is unaware of the hold may still send a deleted event.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;

@@ -1,7 +1,7 @@
 //! Makes the running relays forget the events that a transaction deletes.
 //!
 //! A relay keeps the events that it has read in memory, however long their destination is down. It drops them when a
-//! pause of its route ends. A *hold* is such a pause that lasts until the transaction ends.
+//! pause of its route ends. This module holds the relays in such a pause until the transaction ends.
 
 use std::collections::{BTreeSet, HashMap};
 use std::time::Duration;

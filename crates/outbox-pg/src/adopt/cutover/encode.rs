@@ -1,9 +1,8 @@
 //! Encodes a table's mapping as a JSON document for a cut-over.
 //!
 //! The cut-over's SQL functions use the document in two directions:
-//! - The trigger turns a row into an event. It first reads the mapped columns into an array of text, the *cells*. For
-//!   each field of the event, the document lists a source and its fallbacks:
-//!   `"payload": [{"column": "body", "cell": 5}]`.
+//! - The trigger turns a row into an event. It first reads the mapped columns into an array of text cells. For each
+//!   field of the event, the document lists a source and its fallbacks: `"payload": [{"column": "body", "cell": 5}]`.
 //! - A rollback may have to rebuild the row of an unpublished event. For each mapped column, `columns` says which part
 //!   of the event preserves it, that is, holds its whole value: `{"name": "body", "field": "payload", …}`.
 

@@ -266,8 +266,8 @@ fn placeholders(
         ForwardAt::Insert => "NOT DEFERRABLE",
     };
 
-    // The clean-up step removes the trigger, after which no relay would read new rows. So it *retires* the table,
-    // which makes inserts fail. A mapping with a filter leaves some rows to the old relay, so its table stays in use.
+    // The clean-up step removes the trigger, after which no relay would read new rows. So it retires the table by
+    // making inserts fail. A mapping with a filter leaves some rows to the old relay, so its table stays in use.
     let retire = match mapping.filter {
         Some(_) => String::new(),
         None => render(RETIRE, &[("table", qualified(&table.name))]),

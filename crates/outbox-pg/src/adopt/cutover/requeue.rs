@@ -1,5 +1,5 @@
-//! Chooses the order of the *requeue*, an optional step after a cut-over. It forwards the rows that the table's old
-//! relay gave up on, and should do so in the order in which they were inserted.
+//! Chooses the order in which an optional step after a cut-over requeues rows. It forwards the rows that the table's
+//! old relay gave up on, and should do so in the order in which they were inserted.
 //!
 //! Writers wait while the requeue puts those rows ahead of their aggregates' waiting events. If a requeue is planned,
 //! the cut-over needs a reset for rollbacks, such as `--pending attempts=0`.

@@ -1,8 +1,8 @@
 //! The relay's connection pool. Every call has a deadline, and a connection in an unknown state is never reused.
 //!
-//! A *call* is one operation of the store, such as a read or a lease renewal. It runs inside [`Sessions::within`],
-//! checks out a [`Session`], and returns the connection only on success. A general-purpose pool would hide the cause of
-//! a failed connection attempt, and would reuse a connection whose transaction was interrupted.
+//! Each call to the store, such as a read or a lease renewal, runs inside [`Sessions::within`], checks out a
+//! [`Session`], and returns the connection only on success. A general-purpose pool would hide the cause of a failed
+//! connection attempt, and would reuse a connection whose transaction was interrupted.
 //!
 //! A store has one [`Pool`]. Each of its routes has [`Sessions`], a quota of the pool's connections, so that a
 //! stalled route cannot starve another.

@@ -1,7 +1,7 @@
 //! Chooses the IDs that a read covers, and those to exclude from it. No I/O.
 //!
 //! A read starts at the lower of the cursor's position and the watermark. When a long writer ends, one read starts
-//! lower, at the *effective* watermark.
+//! lower, at the effective watermark.
 
 use super::returned::ReturnedIds;
 use crate::reader::watermark::{Snapshot, Watermark};

@@ -1,13 +1,13 @@
 //! Remembers how far the reads of a route's events have got, so that none is skipped or returned twice. No I/O.
 //!
-//! The cursor's *position* is the ID up to which the table has been scanned. To find late commits, a read starts at the
+//! The table has been scanned up to the cursor's position, an ID. To find late commits, a read starts at the
 //! lower of the position and the watermark, and excludes the events that were already returned.
 //!
 //! With the watermark at 7 and the position at 9, a read scans 8 and 9 again. No event is skipped, because every event
 //! at or below both IDs has been returned, and the position moves only to an ID that a read has scanned up to.
 //!
-//! A returned event is *in memory* until the relay has deleted or spilled it. Sampled and quick reads exclude it in
-//! either case. Only a refill returns a spilled event again.
+//! A returned event stays in the relay's memory until it is deleted or spilled. Sampled and quick reads exclude it
+//! in either case. Only a refill returns a spilled event again.
 
 mod bounds;
 mod returned;

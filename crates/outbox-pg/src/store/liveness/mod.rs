@@ -1,9 +1,9 @@
 //! Ends the leases of crashed relays early, so that others take over within seconds.
 //!
-//! 1. Each relay holds an advisory lock, its *liveness lock*, on a dedicated connection. PostgreSQL releases the lock
+//! 1. Each relay shows its liveness with an advisory lock on a dedicated connection. PostgreSQL releases the lock
 //!    when the process dies.
 //! 2. When a relay renews its lease or joins a route, it also runs a check, which lists the liveness locks.
-//! 3. If the check finds the relay's own lock, the relay stores a *marker* with its lease. The marker names the lock
+//! 3. If the check finds the relay's own lock, the relay stores a marker with its lease, which names the lock
 //!    and the current run of the server. A lease without a marker can only expire.
 //! 4. If another relay has a marker but its lock stays missing for a grace period, the checking relay evicts it: it
 //!    deletes that relay's lease.

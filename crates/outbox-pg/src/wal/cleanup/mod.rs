@@ -3,7 +3,7 @@
 //!
 //! A row must never be deleted before it is copied. Its timestamp or a WAL position cannot prove that, because a row
 //! can commit late, or be written while capture has lost its replication slot. So the transaction that copies rows also
-//! writes a *record* to `capture_copied`, with the unique keys of those rows, and only recorded keys are ever deleted.
+//! writes a record of their unique keys to `capture_copied`, and only recorded keys are ever deleted.
 //! This assumes that a table never reuses a key.
 //!
 //! One transaction deletes a record and its rows, so a crash leaves both or neither. The records of a table without a

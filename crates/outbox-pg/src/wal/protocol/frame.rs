@@ -1,8 +1,8 @@
 //! Splits the server's byte stream into messages (frames). Each is a type byte, a 32-bit length and a body.
 //!
-//! A message is normally buffered until it is complete. The exception is a *foreign* logical message: one from
-//! `pg_logical_emit_message` whose prefix is not the captured one. Any database user can emit one of 1 GB, and capture
-//! ignores its content. So the part that has arrived is returned at once, and the rest is discarded as it arrives.
+//! A message is normally buffered until it is complete. The exception is a logical message from
+//! `pg_logical_emit_message` with a foreign prefix. Any database user can emit one of 1 GB, and capture ignores its
+//! content. So the part that has arrived is returned at once, and the rest is discarded as it arrives.
 
 use bytes::{Buf as _, BytesMut};
 

@@ -284,11 +284,8 @@ impl KeyEntry {
     fn insert(&mut self, event: BoxedEvent) {
         // Newly read events belong at the end. Events that are put back after a publish belong near the start.
         let is_last = self.events.last().is_none_or(|last| last.id() < event.id());
-        let index = if is_last {
-            self.events.len()
-        } else {
-            self.events.partition_point(|buffered| buffered.id() < event.id())
-        };
+        let index =
+            if is_last { self.events.len() } else { self.events.partition_point(|other| other.id() < event.id()) };
 
         self.bytes += event.bytes;
         self.events.insert(index, event);

@@ -14,8 +14,7 @@ use crate::engine::event::{Event, Key};
 
 type List = VecDeque<Key>;
 
-/// The lists of all states. A state that names a topic has one per topic. `New`, `InFlight` and `Failed` have
-/// none.
+/// The lists of all states. One that names a topic has a list per topic. `New`, `InFlight` and `Failed` have none.
 #[derive(Debug, Default)]
 pub(super) struct StateLists {
     ready: List,

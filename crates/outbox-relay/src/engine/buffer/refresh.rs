@@ -81,9 +81,7 @@ pub(super) fn apply(scheduler: &mut Scheduler<'_>, waiting: &Waiting, stored: Re
     let is_unblocked = entry.is_blocked && !is_blocked;
     if entry.phase != Phase::Waiting {
         // A released event is about to be sent, unless its topic is paused.
-        if is_unblocked
-            && scheduler.keys.get(key).is_some_and(|buffered| matches!(buffered.state, State::TopicPaused(_)))
-        {
+        if is_unblocked && scheduler.keys.get(key).is_some_and(|entry| matches!(entry.state, State::TopicPaused(_))) {
             scheduler.retries.expedite(key);
             scheduler.read_again(key);
         }

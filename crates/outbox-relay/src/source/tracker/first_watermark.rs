@@ -24,8 +24,7 @@ pub(super) struct UntrackedPartition<'a, 'm> {
 }
 
 impl<'a> UntrackedPartition<'a, '_> {
-    /// Creates the watermark. `cursor` is the subscription's place in the partition. Returns `None` if nothing shows
-    /// it.
+    /// Creates the watermark. `cursor` is the subscription's place in the partition. `None` if nothing shows it.
     pub(super) fn first_watermark(&self, cursor: Cursor) -> Option<WatermarkDraft<'a>> {
         let next_to_read = match cursor {
             Cursor::At(next) => next,
@@ -62,9 +61,8 @@ impl<'a> UntrackedPartition<'a, '_> {
         expired.map(|deletion| deletion.until).fold(position, Position::max)
     }
 
-    /// Creates the watermark of a partition that has joined a subscription whose other partitions have watermarks. The
-    /// consumer should get all its messages, so the watermark ends up at `first_available`, wherever the subscription
-    /// is.
+    /// Creates the watermark of a partition that has joined a subscription that already has watermarks. The consumer
+    /// should get all its messages, so the watermark ends up at `first_available`, wherever the subscription is.
     fn first_watermark_of_added_partition(&self, first_available: Position) -> WatermarkDraft<'a> {
         let mut draft = if self.is_of_subscribed_topic() {
             // All messages of the new partition were meant for the consumer, so any that are gone may be a gap.

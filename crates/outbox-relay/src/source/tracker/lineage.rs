@@ -82,10 +82,8 @@ pub(super) fn watermark_of_former_group<'a>(
         _ => SubscriptionAddress::parse(&watermark.subscription).has_source_of(&own),
     };
 
-    let former = watermarks.rows.iter().filter(|watermark| !names.configured.contains(&watermark.subscription));
-    former
-        .filter(|watermark| watermark.partition == log.partition && is_in_log(watermark))
-        .max_by_key(|watermark| watermark.stored_until)
+    let former = watermarks.rows.iter().filter(|row| !names.configured.contains(&row.subscription));
+    former.filter(|row| row.partition == log.partition && is_in_log(row)).max_by_key(|row| row.stored_until)
 }
 
 /// Whether a group with the name of `own` has watermarks at another address.
@@ -100,10 +98,8 @@ pub(super) fn has_watermarks_elsewhere(own: &str, watermarks: &Watermarks) -> bo
 /// Whether the subscription `current` receives what `former` has left unread. It does if it is the same group on the
 /// same broker, or another group of the same stream or topics.
 pub(in crate::source) fn continues(current: &str, former: &str, watermarks: &[Watermark]) -> bool {
-    let current_watermarks: Vec<&Watermark> =
-        watermarks.iter().filter(|watermark| watermark.subscription == current).collect();
-    let former_watermarks: Vec<&Watermark> =
-        watermarks.iter().filter(|watermark| watermark.subscription == former).collect();
+    let current_watermarks: Vec<&Watermark> = watermarks.iter().filter(|row| row.subscription == current).collect();
+    let former_watermarks: Vec<&Watermark> = watermarks.iter().filter(|row| row.subscription == former).collect();
 
     let current = SubscriptionAddress::parse(current);
     let former = SubscriptionAddress::parse(former);
@@ -151,7 +147,7 @@ pub(super) fn may_predate_move(watermark: &Watermark, own: &str, watermarks: &Wa
 }
 
 fn watermark_under<'a>(name: &str, partition: &str, watermarks: &'a Watermarks) -> Option<&'a Watermark> {
-    watermarks.rows.iter().find(|watermark| watermark.subscription == name && watermark.partition == partition)
+    watermarks.rows.iter().find(|row| row.subscription == name && row.partition == partition)
 }
 
 /// Returns the identity of a partition's log, if the subscriber has reported one.

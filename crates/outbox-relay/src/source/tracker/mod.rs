@@ -8,8 +8,7 @@
 //! - A checkpoint is a transaction that compares the last survey or batch with the watermarks, and corrects them.
 //!
 //! Usually, a batch starts at its watermarks, and the statement that stores it also advances them. A checkpoint is
-//! needed only after a survey, and for a batch that starts beyond a watermark or reports deleted messages. It has three
-//! steps:
+//! needed only after a survey, and for a batch that starts beyond a watermark or reports deletions. It has three steps:
 //!
 //! 1. [`Tracker::on_survey`] or [`Tracker::on_batch`] takes note of what the subscriber has reported.
 //! 2. Inside the transaction, [`Tracker::propose`] decides how the watermarks change.
@@ -148,9 +147,7 @@ impl Tracker {
 
     /// Advances the cached watermarks, as storing a batch has done in the database.
     pub(super) fn on_stored(&mut self, spans: &[Span]) {
-        for watermark in
-            self.cached_watermarks.rows.iter_mut().filter(|watermark| watermark.subscription == self.names.own)
-        {
+        for watermark in self.cached_watermarks.rows.iter_mut().filter(|row| row.subscription == self.names.own) {
             if let Some(span) = spans.iter().find(|span| span.partition == watermark.partition) {
                 watermark.stored_until = watermark.stored_until.max(span.until);
             }
@@ -199,9 +196,7 @@ fn shows_positions(survey: &Progress) -> bool {
 }
 
 /// Adds a watermark, in place of any with the same subscription and partition.
-fn upsert(watermarks: &mut Watermarks, watermark: Watermark) {
-    watermarks
-        .rows
-        .retain(|old| (&old.subscription, &old.partition) != (&watermark.subscription, &watermark.partition));
-    watermarks.rows.push(watermark);
+fn upsert(watermarks: &mut Watermarks, new: Watermark) {
+    watermarks.rows.retain(|old| (&old.subscription, &old.partition) != (&new.subscription, &new.partition));
+    watermarks.rows.push(new);
 }

@@ -52,7 +52,7 @@ impl<'a> OwnWatermarks<'a> {
         self.furthest_watermarks.values().any(|watermark| log_identity(watermark).is_some())
     }
 
-    /// Returns a changeable copy of the partition's stored watermark, or else its first watermark. `cursor` is the
+    /// Returns a changeable copy of the partition's stored watermark, or else its first one. `cursor` is the
     /// subscription's place in the partition. Returns `None` if there is no watermark, and nothing shows where the
     /// first one belongs.
     pub(super) fn draft(&self, partition: &'a str, cursor: Cursor) -> Option<WatermarkDraft<'a>> {

@@ -9,8 +9,7 @@
 //! 1. The watermark names the former database server, so it is unchecked: any later message may have been lost.
 //! 2. The next survey checks it. Only messages that exist by then can have been lost, so the watermark gets 150 as its
 //!    `missing_until`, and names the current server.
-//! 3. The subscription would go on at 130. As long as the watermark is below 150, it must rewind to the watermark
-//!    instead.
+//! 3. The subscription would go on at 130. While the watermark is below 150, it must rewind there instead.
 
 use outbox_core::{Deletion, Log, Position, Span};
 use outbox_pg::unstable::{Jump, JumpKind, Watermark};

@@ -23,8 +23,7 @@ impl Proposal {
         }
     }
 
-    /// Returns the ranges that the watermarks jump over although their messages were not stored. Operators see them as
-    /// gaps.
+    /// Returns the ranges that the watermarks jump over without stored messages. Operators see them as gaps.
     pub(in crate::source) fn jumps(&self) -> &[Jump] {
         match &self.decision {
             Ok(decision) => &decision.revision.jumps,

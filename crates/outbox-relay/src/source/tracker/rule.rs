@@ -5,8 +5,7 @@
 //! - Just after a restart, failover or restore, the database may have lost the commits that stored 100 to 129. The
 //!   subscriber rewinds to 100.
 //! - Otherwise, the cause may be an operator, a former primary that still accepts writes, or a deletion that the
-//!   subscriber could not see. They look alike, so the watermark jumps to 130, and operators are told of a possible
-//!   gap.
+//!   subscriber could not see. They look alike, so the watermark jumps to 130, and records a possible gap.
 //!
 //! The comparison is made after each survey, and for a batch that cannot be stored as it is.
 //!
@@ -23,22 +22,19 @@ use super::log_change::{is_for_other_log, is_subscription_missing};
 use super::own_watermarks::OwnWatermarks;
 use super::partition::{StaleSurvey, WatermarkDraft};
 
-/// Decides how a survey changes the watermarks, and where the subscriber continues. `watermarks_before_survey` are the
+/// Decides how a survey changes the watermarks, and where the subscriber continues. `before_survey` are the
 /// watermarks that this process knew before it asked the broker.
 ///
 /// Fails if the survey may be out of date, and must be repeated.
-pub(super) fn decide_after_survey(
-    input: &Input<'_>,
-    watermarks_before_survey: &Watermarks,
-) -> Result<Decision, StaleSurvey> {
+pub(super) fn decide_after_survey(input: &Input<'_>, before_survey: &Watermarks) -> Result<Decision, StaleSurvey> {
     // A survey counts only if it began after the last change of the database server. An earlier one may not have seen
     // all the messages that the former server has lost.
-    if watermarks_before_survey.server != input.all_watermarks.server {
+    if before_survey.server != input.all_watermarks.server {
         return Err(StaleSurvey);
     }
 
     let logs = &input.broker.logs;
-    let before_survey_by_partition = lineage::furthest_watermarks(input.names, watermarks_before_survey, logs);
+    let before_survey_by_partition = lineage::furthest_watermarks(input.names, before_survey, logs);
     let mut partitions = input.pending.partitions();
     partitions.extend(logs.keys().map(String::as_str));
 
@@ -96,14 +92,10 @@ impl<'a> Comparison<'a> {
         Self { input, watermarks: OwnWatermarks::new(input), decision: Decision::default() }
     }
 
-    fn decide_for_surveyed_log(
-        &mut self,
-        log: &'a Log,
-        watermark_before_survey: Option<&Watermark>,
-    ) -> Result<(), StaleSurvey> {
+    fn decide_for_surveyed_log(&mut self, log: &'a Log, before_survey: Option<&Watermark>) -> Result<(), StaleSurvey> {
         // A replica at the former address may have moved its watermark past the surveyed group, on the same server.
         let has_moved = self.watermarks.has_moved_without_identity(&log.partition);
-        if has_moved && watermark_before_survey.is_some() {
+        if has_moved && before_survey.is_some() {
             return Err(StaleSurvey);
         }
 
@@ -119,7 +111,7 @@ impl<'a> Comparison<'a> {
         let Some(mut draft) = inherited.or_else(|| self.watermarks.draft(&log.partition, log.cursor)) else {
             return Ok(());
         };
-        draft.apply_survey(log, watermark_before_survey)?;
+        draft.apply_survey(log, before_survey)?;
         let stored_until = self.catch_up_with_subscriber(&log.partition, draft);
 
         if is_subscription_missing(log) {
@@ -150,8 +142,7 @@ impl<'a> Comparison<'a> {
         stored_until
     }
 
-    /// Whether the subscription has no watermark, and will be created at the beginning of its only log, which has
-    /// messages.
+    /// Whether the subscription has no watermark, and will be created at the beginning of its only, non-empty log.
     ///
     /// Several partitions must get their watermarks together, or the later ones would seem to have been added.
     fn is_new_with_backlog(&self, log: &Log) -> bool {

@@ -7,7 +7,7 @@
 //!
 //! - A probe queries for it, and also shows whether the outbox has an owner.
 //! - While some process holds an outbox's doorbell lock, each commit notifies the outbox's channel. A process holds its
-//!   locks, and receives the notifications, on one *listening session*.
+//!   locks, and receives the notifications, on the one session that runs `LISTEN`.
 //!
 //! The [`Scheduler`] passes each input to the outbox's `Entry`, and collects the outputs. The module `schedule` decides
 //! when each outbox is probed next, and `batch` which of them are probed together.

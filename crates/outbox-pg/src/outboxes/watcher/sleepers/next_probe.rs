@@ -1,6 +1,6 @@
 //! When and how an outbox is next probed. No I/O.
 //!
-//! A *catch-up* looks for a commit for which no further notification will come, so it goes before routine probes. The
+//! A catch-up probe looks for a commit for which no further notification will come, so it goes before routine ones. The
 //! commit may have happened before commits began to notify, or this process may have left it to another one.
 
 use tokio::time::Instant;

@@ -4,8 +4,8 @@
 //! the next. A newly spilled event normally widens that range, but in two cases it is set aside:
 //!
 //! - A reload is in flight, and may miss the event.
-//! - The route is unordered. It reads the range to its end, and only then starts a second pass
-//!   over the events that were spilled in the meantime.
+//! - The route is unordered. It reads the range to its end, and only then starts a second pass over the events that
+//!   were spilled in the meantime.
 //!
 //! Suppose that an unordered route has spilled IDs 1 to 200. A reload brings 1 to 64, which still wait for a retry and
 //! are spilled again. If they rejoined the range, every reload would bring them, and none would reach 65.

@@ -5,9 +5,8 @@
 //!
 //! - At once, if its error names the topic as the cause.
 //! - As one of [`PAUSE_AFTER`] in a row, if the cause may lie with the events. So it may if the error is ambiguous, or
-//!   if the topic is *selective*: it keeps refusing some events while it accepts others, as when one tenant is down.
-//!   A topic that throttles gets only [`REPORT_AFTER`], until it has been selective for long enough to rule out
-//!   overload.
+//!   if the topic is *selective*: it keeps refusing some events while it accepts others, as when one tenant is down. A
+//!   topic that throttles gets only [`REPORT_AFTER`], until it has been selective for long enough to rule out overload.
 //!
 //! Operators are told much sooner that such a topic fails. Its reports call it paused too.
 

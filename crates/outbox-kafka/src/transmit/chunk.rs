@@ -10,17 +10,17 @@ use crate::encode::PackedRecord;
 use crate::error::Stage;
 
 /// Consecutive items of one call, for which the pacer has reserved space.
-pub(super) struct Wave<'a> {
+pub(super) struct Chunk<'a> {
     pub(super) items: &'a [Item],
     /// The size of each item, in bytes.
     pub(super) sizes: &'a [usize],
-    /// The outcomes of all items of the call that precede this wave.
+    /// The outcomes of all items of the call that precede this chunk.
     pub(super) earlier_outcomes: &'a [Outcome],
 }
 
-impl Wave<'_> {
+impl Chunk<'_> {
     /// Whether the item is its aggregate's head: it has no predecessor, or the broker has acknowledged that in an
-    /// earlier wave. Any other item may be sent only in the same batch as its predecessor.
+    /// earlier chunk. Any other item may be sent only in the same batch as its predecessor.
     pub(super) fn is_head(&self, item: &Item) -> bool {
         match item.previous {
             Some(previous) => self.earlier_outcomes.get(previous).is_some_and(Result::is_ok),
@@ -28,7 +28,7 @@ impl Wave<'_> {
         }
     }
 
-    /// Returns the index of the item's predecessor in `items`, if it is part of this wave.
+    /// Returns the index of the item's predecessor in `items`, if it is part of this chunk.
     pub(super) fn predecessor(&self, item: &Item) -> Option<usize> {
         item.previous?.checked_sub(self.earlier_outcomes.len())
     }
@@ -64,7 +64,7 @@ pub(crate) struct Item {
     pub(crate) previous: Option<usize>,
 }
 
-/// Whether an item of a wave has been handed to the client.
+/// Whether an item of a chunk has been handed to the client.
 pub(super) enum ItemState {
     /// It has not been. An item that stays in this state is deferred, for the relay to send again.
     NotQueued,
