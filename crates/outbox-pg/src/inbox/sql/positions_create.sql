@@ -1,5 +1,5 @@
 -- Called by: ConsumerMigrations. How far each partition of a subscription has been stored.
--- A position is an array of 1 or 2 numbers. `Watermark` explains the next two columns; only 0.1.5 sets `strict_until`.
+-- A position is an array of one or two numbers. `Mark` explains the next two columns; only 0.1.5 sets `strict_until`.
 -- An acknowledged gap keeps only `gap_until`, so that it is not reported again.
 -- Index: none. Locks: none on existing tables.
 CREATE TABLE IF NOT EXISTS {schema}.positions (
