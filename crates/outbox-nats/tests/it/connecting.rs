@@ -10,7 +10,7 @@ use outbox_testkit::services::nats::{Options, Tls, Version};
 
 use crate::fixture::{
     Namespace, arrived_ids, assert_all_ok, error, events, ids, private_server, publish, publish_until_confirmed,
-    shared_url, until,
+    shared_url, tls_options, until,
 };
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -58,7 +58,7 @@ mod slow {
         let mut server = private_server(Version::New, Options { tls, ..Options::default() });
         let (ca, url) = (server.dir().join("ca.pem"), server.url());
         std::fs::write(&ca, authority.pem()).unwrap();
-        let options = async_nats::ConnectOptions::new().add_root_certificates(ca.clone());
+        let options = tls_options(&ca, None);
         let namespace = Namespace::connect(&url, options).await;
         namespace.create_stream(|_| {}).await;
         let restrictions = format!(

@@ -1,6 +1,7 @@
 //! Shared test fixtures: server versions, uniquely named streams and assertions.
 
 use std::collections::BTreeMap;
+use std::path::{Path, PathBuf};
 
 use async_nats::jetstream::Context;
 use async_nats::jetstream::stream::{Config, Stream};
@@ -155,4 +156,10 @@ pub(crate) fn set_header(event: &mut Envelope, name: &str, value: impl Into<Stri
 #[track_caller]
 pub(crate) fn assert_all_ok(outcomes: &[Outcome]) {
     assert!(outcomes.iter().all(Result::is_ok), "{outcomes:?}");
+}
+
+/// Options for a test's own client. The client's default configuration panics if both crypto providers are compiled in.
+pub(crate) fn tls_options(ca: &Path, identity: Option<(PathBuf, PathBuf)>) -> ConnectOptions {
+    let files = outbox_tls::Files { ca: Some(ca.to_owned()), identity };
+    ConnectOptions::new().tls_client_config(files.load().unwrap())
 }

@@ -12,7 +12,7 @@ use outbox_testkit::services::process::free_port;
 use tokio::io::{AsyncBufReadExt as _, AsyncReadExt as _, AsyncWriteExt as _, BufReader, copy_bidirectional};
 use tokio::net::{TcpListener, TcpStream};
 
-use crate::fixture::{Namespace, assert_all_ok, error, events, new_config, private_server, publish};
+use crate::fixture::{Namespace, assert_all_ok, error, events, new_config, private_server, publish, tls_options};
 
 /// A timeout longer than the test, so a call that returns cannot have waited for it.
 const HOUR: Duration = Duration::from_secs(3600);
@@ -44,7 +44,7 @@ async fn server_certificate_must_be_trusted_unexpired_and_match_the_host() {
     let authority = Authority::new();
     let server = tls_server(Version::New, authority.issue("localhost", Validity::Valid), None);
     let ca = file(&server, "ca.pem", &authority.pem());
-    let options = async_nats::ConnectOptions::new().add_root_certificates(ca.clone());
+    let options = tls_options(&ca, None);
     let namespace = Namespace::connect(&server.url(), options).await;
     namespace.create_stream(|_| {}).await;
     let config = namespace.config().with_ca_file(&ca);
@@ -76,9 +76,7 @@ async fn mutual_tls_requires_a_trusted_client_certificate() {
     let ca = file(&server, "ca.pem", &authority.pem());
     let client = clients.issue("relay", Validity::Valid);
     let (cert, key) = (file(&server, "own.pem", &client.cert_pem), file(&server, "own-key.pem", &client.key_pem));
-    let options = async_nats::ConnectOptions::new()
-        .add_root_certificates(ca.clone())
-        .add_client_certificate(cert.clone(), key.clone());
+    let options = tls_options(&ca, Some((cert.clone(), key.clone())));
     let namespace = Namespace::connect(&server.url(), options).await;
     namespace.create_stream(|_| {}).await;
     let config = namespace.config().with_ca_file(&ca);
