@@ -58,8 +58,8 @@ use crate::{BrokerObject, ConfigError, Envelope, ErrorKind, Provision, Provision
 /// [defers](PublishError::deferred) the events behind a withheld one can forward `capabilities` and
 /// `accepts_ordered_batches` too. One that changes an event's topic must implement [`topic`](Self::topic).
 ///
-/// - Return one outcome for each event that the wrapper was given. If it passes on only some of them, put their
-///   outcomes in place with [`PublishReport::merge`].
+/// - Return one outcome for each event that the wrapper was given, or none of them is confirmed. If it passes on only
+///   some of them, put their outcomes in place with [`PublishReport::merge`].
 /// - Change clones of the events. [`Envelope::new`] keeps neither the [batch's order](Envelope::batch_order) nor the
 ///   [send key](Envelope::send_key).
 /// - To send one event as several messages, call [`Envelope::add_send_scope`] on each with a name of its own. A broker
@@ -241,21 +241,19 @@ impl PublishReport {
         self.slots.is_empty()
     }
 
-    /// Returns exactly `event_count` outcomes. Unfilled and missing slots are unconfirmed. If there are too many slots,
+    /// Returns exactly `event_count` outcomes. Unfilled slots are unconfirmed. If there are too few or too many slots,
     /// all events are unconfirmed, because it is unknown which outcome belongs to which.
     #[must_use]
-    pub fn into_outcomes(mut self, event_count: usize) -> Vec<Outcome> {
-        if self.len() > event_count {
+    pub fn into_outcomes(self, event_count: usize) -> Vec<Outcome> {
+        if self.len() != event_count {
             let detail = format!("the publisher returned {} outcomes for {event_count} events", self.len());
             return vec![Err(PublishError::new(ErrorKind::Unconfirmed, detail)); event_count];
         }
 
-        self.slots.resize(event_count, None);
         self.slots.into_iter().map(|slot| slot.unwrap_or_else(missing_outcome)).collect()
     }
 
-    /// Returns the errors that have been recorded.
-    #[doc(hidden)]
+    /// Returns the errors that have been recorded. Unfilled slots have none.
     pub fn errors(&self) -> impl Iterator<Item = &PublishError> {
         self.slots.iter().flatten().filter_map(|outcome| outcome.as_ref().err())
     }
@@ -542,7 +540,7 @@ mod tests {
 
     #[test]
     fn event_without_a_recorded_outcome_is_reported_as_unconfirmed() {
-        let mut report = PublishReport::unfilled(2);
+        let mut report = PublishReport::unfilled(3);
         report.set(1, Ok(Receipt::confirmed()));
         report.set(7, Ok(Receipt::confirmed()));
         let outcomes = report.into_outcomes(3);
@@ -559,11 +557,12 @@ mod tests {
     }
 
     #[test]
-    fn report_collected_from_too_few_outcomes_marks_the_rest_as_unconfirmed() {
-        let report: PublishReport = [Ok(Receipt::duplicate())].into_iter().collect();
-        let outcomes = report.into_outcomes(2);
-        assert!(outcomes[0].as_ref().is_ok_and(|receipt| receipt.duplicate));
-        assert_eq!(outcomes[1].as_ref().unwrap_err().kind(), ErrorKind::Unconfirmed);
+    fn report_with_too_few_outcomes_confirms_nothing() {
+        // A wrapper has withheld the first of three events, so the third one's receipt is in the failed one's slot.
+        let outcomes = [Err(PublishError::new(ErrorKind::Failed, "no")), Ok(Receipt::confirmed())];
+        let outcomes = PublishReport::from_iter(outcomes).into_outcomes(3);
+        let kinds: Vec<_> = outcomes.iter().map(|o| o.as_ref().map_err(PublishError::kind)).collect();
+        assert_eq!(kinds, [Err(ErrorKind::Unconfirmed); 3]);
     }
 
     #[test]

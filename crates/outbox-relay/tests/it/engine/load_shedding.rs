@@ -64,7 +64,8 @@ impl Publisher for Endpoint {
     async fn publish(&self, events: &[Envelope]) -> PublishReport {
         if self.is_delayed() {
             // The blocked event fails the test.
-            return PublishReport::all_failed(1, &PublishError::new(ErrorKind::Rejected, "sent during Retry-After"));
+            let error = PublishError::new(ErrorKind::Rejected, "sent during Retry-After");
+            return PublishReport::all_failed(events.len(), &error);
         }
         if let Ok(_worker) = self.workers.try_acquire() {
             return self.handled.publish(events).await;
