@@ -119,8 +119,8 @@ fn default_credentials(loaded: &Mutex<Loaded>) -> Result<Credentials, PublishErr
 }
 
 fn load() -> Result<Credentials, PublishError> {
-    // Google's library panics without a default provider. This does nothing if the application has installed one.
-    let _ = Arc::unwrap_or_clone(outbox_tls::provider()).install_default();
+    // Google's library panics without a default provider.
+    outbox_tls::install_provider();
 
     // Ask for no scope, as Google's clients do. A `gcloud` login is refused any scope that it was not granted by name.
     Builder::default().build().map_err(|error| unloadable(&error))

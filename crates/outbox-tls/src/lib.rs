@@ -152,6 +152,12 @@ pub fn provider() -> Arc<CryptoProvider> {
     }
 }
 
+/// Installs the [`provider`] for the process, unless the application has installed one. Call it only before a library
+/// that would otherwise panic if both providers are compiled in.
+pub fn install_provider() {
+    let _ = Arc::unwrap_or_clone(provider()).install_default();
+}
+
 /// Starts a configuration that trusts only `roots`.
 ///
 /// # Errors

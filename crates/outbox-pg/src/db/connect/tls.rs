@@ -72,6 +72,9 @@ pub(super) fn require_exclusive_ca(options: &PgConnectOptions) -> Result<(), Str
         return Ok(());
     }
 
+    // In this mode alone, the driver needs the process's default provider.
+    outbox_tls::install_provider();
+
     let own = PemSettings::of(options).roots()?.unwrap_or_default();
     let is_exclusive = outbox_tls::system_certificates().iter().all(|certificate| own.contains(certificate));
     if is_exclusive { Ok(()) } else { Err(TRUSTS_OTHER_CAS.to_owned()) }
