@@ -1,8 +1,7 @@
 //! Builds the errors of records that were not sent or not acknowledged.
 
-use std::error::Error as _;
-
 use krafka::KrafkaError;
+use outbox_core::unstable::causes;
 use outbox_core::{ErrorKind, PublishError};
 
 use crate::connection::{QUOTA_EXCEEDED, Session};
@@ -77,5 +76,5 @@ pub(super) fn is_delivery_timeout(error: &PublishError) -> bool {
         return false;
     }
 
-    error.source().is_some_and(|cause| matches!(cause.downcast_ref(), Some(KrafkaError::DeliveryTimeout { .. })))
+    causes(error).any(|cause| matches!(cause.downcast_ref(), Some(KrafkaError::DeliveryTimeout { .. })))
 }
