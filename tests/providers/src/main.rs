@@ -148,6 +148,7 @@ async fn webhook(address: String) {
 async fn plain_rustls(address: String, certificate: CertificateDer<'static>) {
     let mut roots = RootCertStore::empty();
     roots.add(certificate).expect("valid certificate");
+    #[allow(deprecated, reason = "services call it, and it panics unless exactly one provider is compiled in")]
     let config = ClientConfig::builder().with_root_certificates(roots).with_no_client_auth();
 
     let socket = TcpStream::connect(address).await.expect("the server listens");
