@@ -201,6 +201,11 @@ const SCENARIOS: &[Scenario] = &[
         run: |settings, servers| Box::pin(distance::sns(settings, servers)),
     },
     Scenario {
+        name: "distance-pubsub",
+        about: "throughput to a mock of Pub/Sub at 1 ms and 20 ms, by aggregates and payload size",
+        run: |settings, servers| Box::pin(distance::pubsub(settings, servers)),
+    },
+    Scenario {
         name: "distance-webhook",
         about: "throughput to a webhook at 1 ms and 20 ms, by aggregates and payload size",
         run: |settings, servers| Box::pin(distance::webhook(settings, servers)),
@@ -214,6 +219,16 @@ const SCENARIOS: &[Scenario] = &[
         name: "distance-rabbitmq",
         about: "throughput to RabbitMQ at 1 ms and 20 ms, by aggregates and payload size",
         run: |settings, servers| Box::pin(distance::rabbitmq(settings, servers)),
+    },
+    Scenario {
+        name: "distance-redis",
+        about: "throughput to Redis at 1 ms and 20 ms, by aggregates and payload size",
+        run: |settings, servers| Box::pin(distance::redis(settings, servers)),
+    },
+    Scenario {
+        name: "distance-kafka",
+        about: "throughput to Kafka at 1 ms and 20 ms, by aggregates and payload size",
+        run: |settings, servers| Box::pin(distance::kafka(settings, servers)),
     },
     Scenario {
         name: "defaults-recovery",

@@ -50,7 +50,7 @@ impl<'a> Drain<'a> {
     /// Measures from the start of the relay until all events are published and deleted. `broker` is used to measure the
     /// broker's CPU time.
     pub(crate) async fn run(&self, publisher: Arc<dyn Publisher>, broker: Option<Identity>) -> Outcome<Figures> {
-        self.run_over(self.store()?, publisher, broker).await
+        self.run_over(self.store()?, self.route(), publisher, broker).await
     }
 
     /// Creates a store with default settings.
@@ -58,16 +58,17 @@ impl<'a> Drain<'a> {
         Ok(PgStore::new(&PgConfig::new(self.servers.postgres()?), "bench")?)
     }
 
-    /// Like [`Self::run`], with a custom store.
+    /// Like [`Self::run`], with a custom store and route.
     pub(crate) async fn run_over(
         &self,
         store: PgStore,
+        route: RouteConfig,
         publisher: Arc<dyn Publisher>,
         broker: Option<Identity>,
     ) -> Outcome<Figures> {
         let Self { servers, backlog, .. } = self;
         let mut connection = backlog.write(&servers.postgres()?).await?;
-        let relay = Relay::builder(Arc::new(store)).publish(self.route(), Arc::clone(&publisher)).build();
+        let relay = Relay::builder(Arc::new(store)).publish(route, Arc::clone(&publisher)).build();
         let relay = relay.map_err(|errors| errors.iter().map(ToString::to_string).collect::<Vec<_>>().join("; "))?;
         // Connect to the broker before the measurement starts, as the baselines do.
         publisher.check().await?;

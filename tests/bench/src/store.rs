@@ -41,7 +41,9 @@ pub(crate) async fn run(settings: &Settings, servers: &Servers) -> Outcome<Repor
         "bare_loop" => bare_loop(servers, &backlog).await,
         "set_based" => conventional_relay(Mark::All, servers, &backlog).await,
         "row_by_row" => conventional_relay(Mark::Each, servers, &backlog).await,
-        "relay_history" => drain.run_over(drain.store()?.with_history(), Arc::new(NoOpPublisher), None).await,
+        "relay_history" => {
+            drain.run_over(drain.store()?.with_history(), drain.route(), Arc::new(NoOpPublisher), None).await
+        }
         _ => drain.run(Arc::new(NoOpPublisher), None).await,
     };
     report.run_rounds(settings, CONTESTANTS.to_vec(), run_one).await?;

@@ -9,6 +9,7 @@ use krafka::Record;
 use krafka::producer::{Acks, Producer};
 use outbox_core::wire::Format;
 use outbox_core::{Envelope, Publisher};
+use outbox_fixtures::kafka::delete_topic;
 use outbox_kafka::{KafkaConfig, KafkaPublisher};
 use outbox_services::kafka::{Kafka, record_count};
 use outbox_services::process::Identity;
@@ -48,9 +49,14 @@ pub(crate) struct Topic {
 
 impl Topic {
     pub(crate) async fn create(broker: &Kafka) -> Outcome<Self> {
+        Box::pin(Self::create_at(broker.address(), broker)).await
+    }
+
+    /// Like [`Self::create`], with another address for the broker, such as a proxy's.
+    pub(crate) async fn create_at(address: String, broker: &Kafka) -> Outcome<Self> {
         // Each topic has a unique name, because clients keep stale metadata when a topic is recreated.
         static NEXT_ID: AtomicU32 = AtomicU32::new(0);
-        let (address, name) = (broker.address(), format!("bench-{}", NEXT_ID.fetch_add(1, Relaxed)));
+        let name = format!("bench-{}", NEXT_ID.fetch_add(1, Relaxed));
         tokio::task::block_in_place(|| broker.create_topic(&name, PARTITIONS))?;
         let client = krafka::Kafka::builder(&address).connect().await?;
         let producer = client
@@ -87,9 +93,10 @@ impl Destination for Topic {
         pipeline(events, outstanding, send).await
     }
 
-    /// The topic stays on disk until the broker is dropped.
     async fn finish(self, events: i64) -> Outcome {
         let arrived = tokio::task::block_in_place(|| record_count(&self.address, &self.name, PARTITIONS))?;
+        let admin = Box::pin(krafka::Kafka::builder(&self.address).connect()).await?.admin();
+        delete_topic(&admin, &self.name).await;
         check_count(i64::try_from(arrived)?, events)
     }
 }

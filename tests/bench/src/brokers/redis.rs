@@ -77,7 +77,7 @@ pub(crate) async fn run(settings: &Settings, servers: &Servers) -> Outcome<Repor
             (servers.redis()?, backlog.events)
         };
 
-        let stream = Stream::connect(server, sender != "nowait").await;
+        let stream = Stream::connect(server.url(), server, sender != "nowait").await;
         let sender = if sender == "client" { Sender::Client(PIPELINED) } else { Sender::Relay };
         let drain = Drain { backlog: Backlog { events, aggregates: aggregates.parse()?, ..backlog }, ..drain };
         measure_run(stream, sender, &drain).await
@@ -87,7 +87,7 @@ pub(crate) async fn run(settings: &Settings, servers: &Servers) -> Outcome<Repor
 }
 
 /// A stream on the benchmark's own server. The first entry creates it.
-struct Stream {
+pub(crate) struct Stream {
     url: String,
     connection: MultiplexedConnection,
     broker: Option<Identity>,
@@ -95,8 +95,8 @@ struct Stream {
 }
 
 impl Stream {
-    async fn connect(server: &Redis, wait_aof: bool) -> Self {
-        let url = server.url();
+    /// `url` is that of the server, or of a proxy for it.
+    pub(crate) async fn connect(url: String, server: &Redis, wait_aof: bool) -> Self {
         Self { connection: client(&url).await, url, broker: server.process(), wait_aof }
     }
 }

@@ -31,7 +31,7 @@ The server is Google's emulator: the figures measure client overhead, not the pe
 subscription, because the emulator slows down with each ordering key that a subscription holds.";
 
 /// The number of concurrent requests, equal to the default of the relay's publisher.
-const REQUESTS: usize = 64;
+pub(crate) const REQUESTS: usize = 64;
 /// Pub/Sub's limit on the messages of a request.
 const BATCH: usize = 1000;
 /// The number of unmeasured runs with 10,000 aggregates.
@@ -64,7 +64,7 @@ pub(crate) async fn run(settings: &Settings, servers: &Servers) -> Outcome<Repor
 
     let run_one = async |name: &'static str| {
         let backlog = if name.ends_with("_one") { one } else { many };
-        let topic = EmulatedTopic::create(&emulator).await?;
+        let topic = EmulatedTopic::create(&emulator.url(), emulator.process()).await?;
 
         if name.starts_with("relay") {
             let route = [("URL", topic.url())];
@@ -87,19 +87,19 @@ pub(crate) async fn run(settings: &Settings, servers: &Servers) -> Outcome<Repor
 }
 
 /// A topic without a subscription. It has retention, or the relay would not publish to it.
-struct EmulatedTopic {
+pub(crate) struct EmulatedTopic {
     topic: Topic,
     broker: Option<Identity>,
     first_id: i64,
 }
 
 impl EmulatedTopic {
-    async fn create(emulator: &PubSub) -> Outcome<Self> {
-        let topic = Topic::named(&emulator.url());
+    pub(crate) async fn create(endpoint: &str, broker: Option<Identity>) -> Outcome<Self> {
+        let topic = Topic::named(endpoint);
         topic.create_with_retention().await;
 
         let first_id = next_id(&topic).await?;
-        Ok(Self { topic, broker: emulator.process(), first_id })
+        Ok(Self { topic, broker, first_id })
     }
 
     fn url(&self) -> String {
