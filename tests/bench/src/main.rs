@@ -176,11 +176,6 @@ const SCENARIOS: &[Scenario] = &[
         run: |settings, servers| Box::pin(debezium_kafka::run(settings, servers)),
     },
     Scenario {
-        name: "sqs",
-        about: "SQS throughput",
-        run: |settings, servers| Box::pin(brokers::sqs::run(settings, servers)),
-    },
-    Scenario {
         name: "pubsub",
         about: "Pub/Sub throughput, with 10,000 aggregates and with one; needs Google's emulator",
         run: |settings, servers| Box::pin(defaults::pubsub::run(settings, servers)),
@@ -246,16 +241,6 @@ const SCENARIOS: &[Scenario] = &[
         run: |settings, _| Box::pin(defaults::database::run(settings)),
     },
     Scenario {
-        name: "defaults-round-trip",
-        about: "throughput with 10 ms of broker round-trip time",
-        run: |settings, servers| Box::pin(defaults::throughput::round_trip(settings, servers)),
-    },
-    Scenario {
-        name: "defaults-batches-kafka",
-        about: "ordered batches to Kafka, by aggregates and round-trip time",
-        run: |settings, servers| Box::pin(defaults::batches::kafka(settings, servers)),
-    },
-    Scenario {
         name: "defaults-batches-nats",
         about: "ordered batches to NATS, by aggregates and round-trip time",
         run: |settings, servers| Box::pin(defaults::batches::nats(settings, servers)),
@@ -264,11 +249,6 @@ const SCENARIOS: &[Scenario] = &[
         name: "defaults-memory",
         about: "peak memory at one and ten times the backlog",
         run: |settings, servers| Box::pin(defaults::memory::run(settings, servers)),
-    },
-    Scenario {
-        name: "defaults-rabbitmq",
-        about: "50 aggregates to RabbitMQ, against the bare client",
-        run: |settings, servers| Box::pin(defaults::throughput::rabbitmq(settings, servers)),
     },
     Scenario {
         name: "isolation",

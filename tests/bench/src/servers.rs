@@ -8,7 +8,6 @@ use outbox_services::postgres::{Binaries, Options, Postgres};
 use outbox_services::process::Identity;
 use outbox_services::rabbitmq::RabbitMq;
 use outbox_services::redis::{self, Redis};
-use outbox_services::sqs::{self, Emulator, Sqs};
 use outbox_services::{ServiceError, install};
 use sqlx::{Connection as _, PgConnection};
 
@@ -27,7 +26,6 @@ pub(crate) struct Servers {
     rabbitmq: OnceCell<RabbitMq>,
     nats: OnceCell<Nats>,
     kafka: OnceCell<Kafka>,
-    sqs: OnceCell<Sqs>,
     redis: OnceCell<Redis>,
     redis_everysec: OnceCell<Redis>,
 }
@@ -92,13 +90,6 @@ impl Servers {
         get_or_start(&self.redis_everysec, || {
             let arguments = vec!["--appendfsync".to_owned(), "everysec".to_owned()];
             Redis::start_from(redis::download_redis(&progress)?, redis::Options { tls: None, arguments })
-        })
-    }
-
-    pub(crate) fn sqs(&self) -> Outcome<&Sqs> {
-        get_or_start(&self.sqs, || {
-            sqs::install(Emulator::Fauxqs, &progress)?;
-            Sqs::start(Emulator::Fauxqs)
         })
     }
 }

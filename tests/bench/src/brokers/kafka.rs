@@ -68,11 +68,6 @@ impl Topic {
             .metrics_push(false);
         Ok(Self { address, name, producer: producer.build().await?, broker: broker.process() })
     }
-
-    /// Returns the route settings for a relay process that reaches the broker at `address`.
-    pub(crate) fn route_through(&self, address: String) -> Vec<(&'static str, String)> {
-        vec![("KAFKA__BROKERS", address), ("KAFKA__TOPIC", self.name.clone())]
-    }
 }
 
 impl Destination for Topic {

@@ -5,7 +5,6 @@ pub(crate) mod kafka;
 pub(crate) mod nats;
 pub(crate) mod rabbitmq;
 pub(crate) mod redis;
-pub(crate) mod sqs;
 pub(crate) mod webhook;
 
 use std::pin::pin;

@@ -1,10 +1,11 @@
 //! Throughput with ordered batches, by the number of aggregates and the round-trip time to the broker.
 
+use std::time::Duration;
+
 use super::drain;
-use super::throughput::{ABOUT, ROUND_TRIP};
+use super::throughput::ABOUT;
 use crate::Outcome;
 use crate::backlog::Backlog;
-use crate::brokers::kafka::Topic;
 use crate::brokers::nats::Stream;
 use crate::delay::DelayProxy;
 use crate::report::{Contestant, Report};
@@ -12,6 +13,7 @@ use crate::servers::{Servers, record_postgres_version};
 use crate::settings::Settings;
 
 const EVENTS: i64 = 200_000;
+const ROUND_TRIP: Duration = Duration::from_millis(10);
 const BASELINE: &[&str] = &["near_10000"];
 
 const CONTESTANTS: [Contestant; 5] = [
@@ -28,27 +30,10 @@ fn case(settings: &Settings, name: &str) -> Outcome<(Backlog, bool)> {
     Ok((Backlog { aggregates: aggregates.parse()?, ..drain::backlog(settings, EVENTS) }, distance == "far"))
 }
 
-async fn report(title: &'static str, settings: &Settings, servers: &Servers) -> Outcome<Report> {
-    let mut report = Report::new(title, format!("{ABOUT}\nIt holds {} events.", settings.events(EVENTS)));
-    record_postgres_version(&mut report, &servers.postgres()?).await?;
-    Ok(report)
-}
-
-pub(crate) async fn kafka(settings: &Settings, servers: &Servers) -> Outcome<Report> {
-    let mut report = report("Ordered batches to Kafka", settings, servers).await?;
-    let broker = servers.kafka()?;
-    let proxy = DelayProxy::start_for_kafka(&broker.address(), ROUND_TRIP).await?;
-    let run_one = async |name: &'static str| {
-        let ((backlog, is_far), topic) = (case(settings, name)?, Topic::create(broker).await?);
-        let route = topic.route_through(if is_far { proxy.address().to_string() } else { broker.address() });
-        drain::run(servers, backlog, topic, &route).await
-    };
-    report.run_rounds(settings, CONTESTANTS.to_vec(), run_one).await?;
-    Ok(report)
-}
-
 pub(crate) async fn nats(settings: &Settings, servers: &Servers) -> Outcome<Report> {
-    let mut report = report("Ordered batches to NATS", settings, servers).await?;
+    let about = format!("{ABOUT}\nIt holds {} events.", settings.events(EVENTS));
+    let mut report = Report::new("Ordered batches to NATS", about);
+    record_postgres_version(&mut report, &servers.postgres()?).await?;
     let nats = servers.nats()?;
     report.record_setting("NATS", nats.version());
     let proxy = DelayProxy::start(nats.url().trim_start_matches("nats://").parse()?, ROUND_TRIP).await?;

@@ -6,11 +6,12 @@ use std::sync::atomic::AtomicUsize;
 use std::sync::atomic::Ordering::Relaxed;
 use std::time::Duration;
 
+use aws_sdk_sqs::types::{MessageAttributeValue as SqsAttribute, SendMessageBatchRequestEntry};
 use outbox_core::wire::Format;
 use outbox_core::{Envelope, Publisher};
 use outbox_fixtures::sqs::{KEY, REGION, SECRET};
 use outbox_fixtures::webhook::{Options, Reply, serve};
-use outbox_relay::sns::aws_sdk_sns::types::{MessageAttributeValue, PublishBatchRequestEntry};
+use outbox_relay::sns::aws_sdk_sns::types::{MessageAttributeValue as SnsAttribute, PublishBatchRequestEntry};
 use outbox_relay::sns::{SnsConfig, SnsPublisher, aws_sdk_sns};
 use outbox_services::process::Identity;
 use outbox_sqs::{SqsConfig, SqsPublisher};
@@ -18,9 +19,11 @@ use tokio::net::TcpListener;
 use tokio::task::JoinSet;
 
 use crate::Outcome;
-use crate::brokers::sqs::{BATCH, entry as sqs_entry};
 use crate::brokers::{Destination, check_count, pipeline};
 use crate::delay::DelayProxy;
+
+/// The most messages in a request.
+const BATCH: usize = 10;
 
 /// The most concurrent requests of the SDK alone.
 const REQUESTS: usize = 64;
@@ -157,6 +160,23 @@ impl Destination for Mock {
 }
 
 /// Builds the same batch entry as the relay's publisher.
+fn sqs_entry(index: usize, event: &Envelope) -> Outcome<SendMessageBatchRequestEntry> {
+    let message = Format::Plain.render(event, "");
+    let mut entry = SendMessageBatchRequestEntry::builder()
+        .id(index.to_string())
+        .message_body(str::from_utf8(&message.body)?)
+        .message_group_id(&event.aggregate_id)
+        .message_deduplication_id(event.event_id.to_string());
+
+    let content_type = [("content-type", &*message.content_type)];
+    for (name, value) in message.system.iter().map(|(name, value)| (&**name, &**value)).chain(content_type) {
+        let value = SqsAttribute::builder().data_type("String").string_value(value).build()?;
+        entry = entry.message_attributes(name, value);
+    }
+    Ok(entry.build()?)
+}
+
+/// Builds the same batch entry as the relay's publisher.
 fn sns_entry(index: usize, event: &Envelope) -> Outcome<PublishBatchRequestEntry> {
     let message = Format::Plain.render(event, "");
     let mut entry = PublishBatchRequestEntry::builder()
@@ -167,7 +187,7 @@ fn sns_entry(index: usize, event: &Envelope) -> Outcome<PublishBatchRequestEntry
 
     let content_type = [("content-type", &*message.content_type)];
     for (name, value) in message.system.iter().map(|(name, value)| (&**name, &**value)).chain(content_type) {
-        let value = MessageAttributeValue::builder().data_type("String").string_value(value).build()?;
+        let value = SnsAttribute::builder().data_type("String").string_value(value).build()?;
         entry = entry.message_attributes(name, value);
     }
     Ok(entry.build()?)
