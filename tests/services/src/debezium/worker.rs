@@ -11,7 +11,7 @@ use crate::process::{Guard, HANG_GUARD, Identity, free_port, kill_and_reap, log_
 use crate::{Result, ServiceError};
 
 /// The version that is downloaded on first use.
-pub const VERSION: &str = "3.6.3.Final";
+pub const VERSION: &str = "3.7.1.Final";
 
 const LOG_FILE: &str = "log";
 
