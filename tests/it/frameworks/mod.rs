@@ -24,7 +24,7 @@ use crate::fixtures::deadline::guarded;
 use crate::fixtures::pages::{below, page};
 use crate::fixtures::relay::RelayConfig;
 
-const GUIDE: &str = "guides/other-producers.md";
+const GUIDE: &str = "../examples/recipes.md";
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum First {

@@ -19,9 +19,9 @@ const PAGES: [&str; 14] = [
     "brokers/webhook.md",
     "concepts/routing.md",
     "guides/capture.md",
-    "guides/other-producers.md",
     "guides/outboxes.md",
     "operations/monitoring.md",
+    "../examples/recipes.md",
 ];
 
 /// Is valid as a password and as a webhook's signing secret.

@@ -47,6 +47,32 @@ const MAX_FALLBACKS: usize = 3;
 ///
 /// Messages in the relay's own plain or CloudEvents format are mapped only with [`always`](Self::always). The
 /// CloudEvents and Debezium formats replace the defaults with their own.
+///
+/// # Event IDs
+/// - A position is hashed with the broker's address, and an ID that is not a UUID with the topic. If the address or
+///   topic can vary, set `id_scope` to a fixed name.
+/// - Different events of one aggregate that share an ID can count as duplicates. Identify them by position.
+/// - The rows of a Debezium snapshot share one CloudEvents `id`. For those, an HTTP handler must record `webhook-id`,
+///   and use no batches.
+///
+/// # Headers and keys
+/// | A message has | The event has |
+/// |---|---|
+/// | A binary key or header, such as the Kafka `Long` 7 | `0x0000000000000007` |
+/// | The header `tag` three times | `tag` with the last value, `tag-1` and `tag-2` |
+/// | The header `app:version` | `app%3aversion`, for an HTTP handler |
+/// | A compressed body | The same body and its `content-encoding`. A `path` cannot search it |
+///
+/// If an HTTP handler's server refuses large headers, raise its limit or use batches. An undecodable message has its
+/// key and topic in the headers `outbox-key` and `outbox-topic`.
+///
+/// # Debezium's defaults
+/// | Field | Read from |
+/// |---|---|
+/// | Event ID | The header `id` |
+/// | Event type | The header `eventType` or `type`, or else the topic |
+/// | Aggregate type | The topic, after `outbox.event.` |
+/// | Aggregate ID | The key. Records without one share the ID `*`, and are handled one at a time |
 #[derive(Debug, Clone, Default, PartialEq, Eq, Deserialize)]
 #[serde(default, deny_unknown_fields, expecting = "a table")]
 #[non_exhaustive]

@@ -1,4 +1,4 @@
-//! Runs the manual's recipes on messages in each producer's layout.
+//! Runs the documented recipes on messages in each producer's layout.
 
 use std::collections::BTreeMap;
 
@@ -11,6 +11,7 @@ use super::super::{Decoder, own};
 use super::{decode, raw};
 
 const PAGE: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/../../docs/guides/other-producers.md");
+const RECIPES: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/../../examples/recipes.md");
 const ID: &str = "0190a6e4-0000-7000-8000-000000000001";
 const ORDER: &str = r#"{"orderId": 7}"#;
 
@@ -58,7 +59,7 @@ fn message(topic: &str, key: &[u8], headers: &[(&str, &str)], body: impl Into<Ve
 
 /// Returns a TOML block below `heading`, counting from 0.
 fn block(heading: &str, index: usize) -> String {
-    let page = std::fs::read_to_string(PAGE).unwrap();
+    let page = [PAGE, RECIPES].map(|path| std::fs::read_to_string(path).unwrap()).concat();
     let (_, section) = page.split_once(&format!("# {heading}\n")).unwrap();
     let (block, _) = section.split("```toml\n").nth(index + 1).unwrap().split_once("```").unwrap();
     block.to_owned()
