@@ -91,6 +91,19 @@
 //!
 //! The manual is in the repository's `docs` directory. Start with `guides/service.md`, and see
 //! `concepts/guarantees.md` for the exact delivery guarantees.
+//!
+//! # Public dependencies
+//!
+//! These dependencies appear in the public API so that you can supply your own connections. A major upgrade of any of
+//! them is a breaking change.
+//!
+//! | Crate | Public dependencies |
+//! |---|---|
+//! | `outbox-core` | `bytes`, `serde`, `serde_json`, `uuid` |
+//! | `outbox-pg` | `sqlx` |
+//! | `outbox-producer`, `outbox-diesel`, `outbox-sea-orm` | The database driver; `opentelemetry` |
+//! | `outbox-relay` | `tokio`; `axum` with the `admin` feature |
+//! | Publishers | The broker client, in `from_client` and `receive` |
 
 mod command_line;
 mod config;

@@ -3,6 +3,9 @@
 //! `saga (orders | payments) DATABASE_URL PUBLISH_URL SUBSCRIBE_URL`
 //! The `orders` service reads one order per line from standard input: `ORDER CENTS`
 //!
+//! Handlers commit business outcomes, such as a refused payment, and return an error only when a retry can help. For a
+//! timeout, enqueue a scheduled event, and cancel it when the reply arrives.
+//!
 //! With NATS and two empty databases, the orders `1 6000` and `2 6000` end as `paid` and `cancelled`:
 //!
 //! ```sh

@@ -144,6 +144,9 @@ impl<S: Send + Sync + 'static> ConsumerBuilder<S> {
     /// - **Failure.** A call that fails is repeated with smaller slices. The failure counts towards an event's limit on
     ///   attempts only once that event fails alone.
     ///
+    /// One upsert cannot update a row twice, so combine an aggregate's events with `GROUP BY`. Update shared rows in a
+    /// fixed order, with `ORDER BY`, or concurrent slices deadlock.
+    ///
     /// ```
     /// # use outbox_consumer::{ConsumerBuilder, Context};
     /// # #[derive(serde::Deserialize, outbox_core::Event)]
@@ -194,6 +197,8 @@ impl<S: Send + Sync + 'static> ConsumerBuilder<S> {
     /// The handlers in a group share their locks, `now()` and `SET LOCAL` settings, and cannot choose an isolation
     /// level. [`HandlerOptions::with_grouping`] keeps a handler out of groups. If one call fails, the group's other
     /// calls run again, which does not count as an attempt for their events.
+    ///
+    /// Deferred constraints are checked once for the whole group.
     #[must_use]
     pub const fn with_group_size(mut self, events: u32) -> Self {
         self.handlers.group_size = Some(events);
@@ -208,6 +213,8 @@ impl<S: Send + Sync + 'static> ConsumerBuilder<S> {
     ///
     /// Each event then has its own transaction, so that the wrapper's settings reach no other.
     /// [`wrap_by_key`](Self::wrap_by_key) allows slices and groups.
+    ///
+    /// Avoid `SET LOCAL ROLE`. The consumer deletes the event in the same transaction, which needs its own privileges.
     ///
     /// ```
     /// # use outbox_consumer::{ConsumerBuilder, Context, Next};

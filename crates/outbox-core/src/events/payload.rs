@@ -68,6 +68,10 @@ impl Payload {
     }
 
     /// Wraps opaque bytes and their content type.
+    ///
+    /// To frame Avro for a Confluent schema registry, prefix a zero byte and the schema ID as four big-endian bytes.
+    /// Protobuf then needs the message's index: a zero byte for the file's first message. Look up the schema ID before
+    /// the transaction, so that a slow registry holds no locks.
     #[must_use]
     pub fn bytes(data: impl Into<Bytes>, content_type: impl Into<String>) -> Self {
         Self::Bytes { data: data.into(), content_type: Some(content_type.into()) }

@@ -15,6 +15,16 @@
 //! # Ok(())
 //! # }
 //! ```
+//!
+//! # Differences from Debezium
+//! The `debezium` format has no equivalent of the router's placements `envelope` and `partition`. Its records also
+//! differ in these ways:
+//!
+//! - They carry the send time.
+//! - They have `content-type`, `eventType` and `outbox-*` headers, and no `__debezium.context.*` or `NULL` headers.
+//! - Header columns other than text, integers and booleans use PostgreSQL's text format.
+//! - A `NULL` payload is the JSON text `null`, unless the mapping sets `tombstone_on_null` and the Kafka route sets
+//!   `tombstone_header`.
 
 mod aggregate;
 mod aggregate_id;

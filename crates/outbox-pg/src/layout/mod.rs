@@ -9,6 +9,9 @@
 //! Citus commits that worker first and the coordinator afterwards, and a crash in between keeps the change without its
 //! event. Any write to a managed table makes Citus use two-phase commit instead. The outbox's tables therefore need the
 //! trigger from `migrate/sql/two_phase_commit.sql`, which makes such a write.
+//!
+//! Workers commit after the coordinator, so an event can arrive before its change is visible. After a crash, that can
+//! last for `citus.recover_2pc_interval`. Capture reads only the coordinator's WAL, so it misses the workers' rows.
 
 use sqlx::{Executor as _, FromRow, PgConnection, Row as _};
 

@@ -60,6 +60,9 @@ impl Writer<'_> {
     ///
     /// `due` is compared with the database clock. Use [`Writer::enqueue_in`] to avoid clock skew.
     ///
+    /// While a scheduled event is being cancelled, or a constraint on `events` refuses it, its aggregate's later
+    /// scheduled events wait.
+    ///
     /// # Errors
     /// See [`Writer::enqueue`] and [`EnqueueError::TooLate`].
     pub async fn enqueue_at<E: Event + ?Sized>(&mut self, due: SystemTime, event: &E) -> Result<EventId, EnqueueError> {

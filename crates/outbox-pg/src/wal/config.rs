@@ -31,6 +31,15 @@ pub struct CaptureConfig {
     /// ms to 24 h. Default 15 s.
     pub lease: Duration,
     /// Captures `pg_logical_emit_message` calls with exactly this prefix. Default `None`: no messages.
+    ///
+    /// A message is a JSON object with `aggregate_type`, `aggregate_id`, `event_type` and `payload`. Optional keys are
+    /// `event_id`, `headers` and `content_type`. For a binary payload, use `payload_bytes` in base64. Non-transactional
+    /// messages are ignored.
+    ///
+    /// Revoking the function from `PUBLIC` needs a superuser, so managed servers may need
+    /// [`public_messages`](Self::public_messages).
+    ///
+    /// To change the prefix, pause the producers, run `wal wait`, deploy the new prefix and run `wal accept`.
     pub message_prefix: Option<String>,
     /// Allows capturing messages even if every database user may call `pg_logical_emit_message`, and could therefore
     /// write events. Default `false`.

@@ -36,6 +36,9 @@
 //! # A publication's owner
 //! A new owner is not a gap, but it hides earlier changes to the publication's options, so a relay must have seen
 //! those. Giving the publication, but none of its tables, to the superuser that `initdb` created causes a false gap.
+//!
+//! # Health checks
+//! `status` and `check --connect` test the replication connection from the machine where they run.
 
 mod admin;
 mod backfill;

@@ -28,6 +28,20 @@ const UNORDERED_CONFLICT: &str = "sets both `unordered` and `aggregate_id`; remo
 /// - An ID that is not a UUID is hashed into one, with `id_scope`, the table name, the aggregate and `id_salt`.
 /// - JSON in a text column stays JSON. Blank text in the `headers` column means no headers.
 /// - A boolean in a header is `true` or `false`, and a domain counts as its base type.
+///
+/// # Malformed rows
+/// A malformed row becomes a rejected event that holds the input and names the field. An unusable aggregate or event
+/// type is replaced by `invalid`, which a route must match. Without a usable aggregate, the event becomes a dead
+/// letter.
+///
+/// A row over 1 GB as text, or 512 MB of `bytea`, halts capture.
+///
+/// # Partitions
+/// Capture halts if it finds an unlogged partition, but looks only every 10 s, and only while a relay runs. Rows that a
+/// table held before `ATTACH PARTITION` are not captured.
+///
+/// # Clean-up
+/// `retention` keeps filtered and malformed rows, and those that were copied before it was set.
 #[derive(Debug, Clone, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct TableMapping {

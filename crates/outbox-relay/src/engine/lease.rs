@@ -8,6 +8,14 @@
 //! | [`RenewalTimer`] | Decides when to renew, and until when the lease can be relied on |
 //! | [`Rebalance`] | Acquires or releases buckets, until this relay has its fair share |
 //! | [`CrashReset`] | Resets the stored count of how often a bucket's owners have crashed |
+//!
+//! # When buckets move
+//! | A relay | Its buckets move |
+//! |---|---|
+//! | Joins | After a third of the lease, plus a few seconds |
+//! | Shuts down | About 2 s after its events in flight are acknowledged |
+//! | Crashes | Within seconds, or after 16 s without crash detection |
+//! | Freezes, or its host fails | When its lease expires |
 
 use std::ops::ControlFlow::{self, Break, Continue};
 use std::sync::Arc;

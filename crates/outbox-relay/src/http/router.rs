@@ -25,6 +25,8 @@ use crate::service::{Service, ServiceHealth};
 ///
 /// It makes at most 10 database requests per second, two at a time, each on a connection of its own. Request and
 /// connection timeouts are left to your server.
+///
+/// Your server also provides TLS. Anonymous callers get only the probes' status codes.
 #[derive(Debug)]
 pub struct AdminRouter {
     directory: Directory,

@@ -45,6 +45,21 @@
 //!
 //! One tenant can delay others in two ways. Hanging webhook URLs do so once they number half of `max_in_flight`. Each
 //! newly unresponsive database can delay polled databases by up to 2 s.
+//!
+//! A route's `window`, buffer and read limits are divided among the outboxes that have a backlog. Allow about 55 MB of
+//! PostgreSQL memory for each connection to a database with 100 active outboxes or more.
+//!
+//! # Several processes
+//! One process serves each outbox. The others take over when it stops or cannot deliver, and after a crash when its
+//! leases expire. They balance the number of active outboxes, not their event rates. A new process usually has its
+//! share within 30 s. During a change of routes, some tenants get the new routes before others.
+//!
+//! A process that cannot deliver usually holds no lease, so `status` does not see it. Watch its `/readyz`, which also
+//! names up to 20 failing outboxes.
+//!
+//! # Discovery
+//! If a query returns a `url`, commands log in with it too. Operators then need a query that returns their own logins.
+//! After an outbox is removed from discovery, running relays report its remaining events for up to a day.
 
 mod awake;
 mod builder;

@@ -29,6 +29,11 @@ const MAX_HEADER_NAME_BYTES: usize = 255;
 /// The placeholders are `{event_id}`, `{event_type}`, `{aggregate_type}`, `{aggregate_id}`, `{created_at}` and
 /// `{header:NAME}`. Write `{{` and `}}` for literal braces.
 ///
+/// - The headers replace the event's headers of the same name, but not those of the message format.
+/// - An event is rejected if it lacks a placeholder's header, or if a wrapped payload is not JSON.
+/// - TOML has no `null`, so a configuration file writes such a body as JSON: `body = '["{payload}", null]'`.
+/// - A destination inherits its route's `headers` and `body`. `headers = {}` and `body = "{payload}"` turn them off.
+///
 /// ```
 /// use outbox_core::MessageTemplate;
 ///

@@ -37,6 +37,9 @@
 //!   writes to the outbox directly, or else its commit fails.
 //!
 //! Without that statement, altering the table after an insert also fails, with "pending trigger events".
+//!
+//! The update that makes a row pending again sends it with the same event ID. A move to another partition can repeat or
+//! reorder the event.
 
 mod encode;
 mod marks;
@@ -109,6 +112,29 @@ const RETIRE: &str = include_str!("sql/steps/retire.sql");
 const CLEANUP: &str = include_str!("sql/steps/cleanup.sql");
 
 /// The SQL for each step of a cut-over. The table's owner runs all of them.
+///
+/// # Changing the table
+/// While the trigger is installed, you can add columns, and widen any type but that of `id_salt`. These changes make
+/// the services' writes fail, and `check --connect` reports all but the last:
+///
+/// - A mapped or marked column is renamed or dropped.
+/// - Row security applies to the table's owner.
+/// - The owner lacks privileges on a partition.
+/// - An enum loses the published value.
+/// - A new constraint rejects the mark.
+///
+/// To rename or drop such a column, replace the cut-over:
+///
+/// 1. Make the change in a copy of the database.
+/// 2. Generate `cutover.sql` against the copy, with your saved `--mapping`. Keep the other mapping keys and options as
+///    they were.
+/// 3. Run the command below on the real table, with your `ALTER TABLE` as another `--command` just before `--file`. The
+///    script's `CREATE SCHEMA` names the schema to drop.
+///
+/// ```sh
+/// psql --set=ON_ERROR_STOP=1 --command="BEGIN; SET LOCAL lock_timeout = '500ms'; LOCK outbox_events" \
+///   --command='DROP SCHEMA cutover_outbox_events CASCADE' --file=cutover.sql
+/// ```
 #[derive(Debug, Clone, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct Cutover {
@@ -120,8 +146,13 @@ pub struct Cutover {
     pub drain: String,
     /// Forwards the rows that the old relay left unpublished, and marks them as published. Only for
     /// [`OldRelay::Marks`].
+    ///
+    /// The rows go ahead of their aggregates' waiting events while the routes are paused, and after newer events once
+    /// they have resumed.
     pub requeue: Option<String>,
     /// Hands the table's pending events back to the old relay and removes the trigger, or fails without changes.
+    ///
+    /// Dead letters stay in the outbox.
     pub rollback: String,
     /// Removes the trigger once no service writes to the table. Unless the mapping has a filter, later inserts fail.
     pub cleanup: String,

@@ -44,6 +44,9 @@ const NO_TIMEOUT: Duration = Duration::MAX;
 /// Each destination receives an aggregate's events in order. One that is down holds the route for all of them;
 /// `PgRelayBuilder::fan_out` can give it a queue instead.
 ///
+/// An event over the lowest size limit is rejected for all destinations. A webhook limits the whole route to its batch
+/// size.
+///
 /// ```
 /// use std::sync::Arc;
 ///
