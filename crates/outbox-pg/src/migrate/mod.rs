@@ -291,6 +291,9 @@ impl MigrationStatus {
 ///
 /// The script fails if another database uses the same roles. Give them a [prefix](crate::RoleNames::with_prefix), or
 /// run `SET outbox.share_roles TO on` first to share them.
+///
+/// Once the database's outboxes have a prefix, the script also fails without it. To change or remove the prefix, run
+/// `SET outbox.change_prefix TO on` first.
 #[must_use]
 pub fn roles_sql(schema: &SchemaName) -> String {
     roles::RoleNames::default().sql(schema)

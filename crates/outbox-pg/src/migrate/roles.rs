@@ -3,7 +3,7 @@
 
 use std::borrow::Cow;
 
-use crate::db::schema::{SchemaName, filled};
+use crate::db::schema::{SchemaName, filled, text_literal};
 
 /// The maximum length of a PostgreSQL identifier.
 const MAX_BYTES: usize = 63;
@@ -77,7 +77,10 @@ impl RoleNames {
     /// Like [`migrate::roles_sql`](crate::migrate::roles_sql).
     #[must_use]
     pub fn sql(&self, schema: &SchemaName) -> String {
-        let mut names = vec![("{roles}".to_owned(), quoted(&self.stem(schema)))];
+        let mut names = vec![
+            ("{roles}".to_owned(), quoted(&self.stem(schema))),
+            ("{prefix}".to_owned(), text_literal(self.prefix.as_deref().unwrap_or_default())),
+        ];
         for role in Role::ALL {
             let placeholder = format!("{{{}}}", role.suffix());
             names.push((placeholder, self.of(role, schema)));

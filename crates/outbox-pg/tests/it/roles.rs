@@ -85,6 +85,39 @@ async fn second_database_gets_the_same_roles_only_by_choice_and_can_leave_them()
 }
 
 #[tokio::test]
+async fn prefix_changes_only_by_choice_and_can_change_back() {
+    let database = Database::empty("roles_prefix");
+    let mut conn = database.connect().await;
+    // Roles are global to the server, so their names must be unique.
+    let name = format!("s{}", uuid::Uuid::now_v7().simple());
+    let schema = SchemaName::new(name.as_str()).unwrap();
+    let added = SchemaName::new(format!("{name}_added")).unwrap();
+    migrate::up(&mut conn, &schema).await.unwrap();
+    migrate::up(&mut conn, &added).await.unwrap();
+
+    let shop = RoleNames::with_prefix("shop");
+    run(&mut conn, &shop.sql(&schema)).await.unwrap();
+
+    let forgotten = migrate::roles_sql(&schema);
+    for script in [&forgotten, &RoleNames::with_prefix("shpo").sql(&schema), &migrate::roles_sql(&added)] {
+        let refused = run(&mut conn, script).await.unwrap_err();
+        assert!(refused.to_string().contains("`outbox-relay migrate roles --prefix shop`"), "{refused}");
+        run(&mut conn, "ROLLBACK").await.unwrap();
+    }
+    run(&mut conn, &shop.sql(&added)).await.unwrap();
+
+    let owned_by_shop = format!(
+        "SELECT count(*) FROM pg_tables
+          WHERE schemaname = '{name}' AND tablename = 'events' AND tableowner = 'shop_{name}_migrator'"
+    );
+    run(&mut conn, &format!("SET outbox.change_prefix TO on; {forgotten} RESET outbox.change_prefix")).await.unwrap();
+    assert_eq!(number(&mut conn, &owned_by_shop).await, 0);
+
+    run(&mut conn, &shop.sql(&schema)).await.unwrap();
+    assert_eq!(number(&mut conn, &owned_by_shop).await, 1);
+}
+
+#[tokio::test]
 async fn producer_role_can_only_enqueue_and_cancel_events() {
     let database = prepared("roles_producer").await;
     let mut conn = session(&database, "outbox_producer").await;

@@ -1,5 +1,6 @@
 -- Called by: migrate::roles_sql. An idempotent script for an administrator to review and run.
--- {producer}, {relay}, {operator}, {reader} and {migrator} are the role names, and {roles} is their common prefix.
+-- {producer}, {relay}, {operator}, {reader} and {migrator} are the role names, and {roles} is their common start.
+-- {prefix} is the part of it that the user has chosen, and may be empty.
 
 -- Five group roles; grant them to login roles: GRANT {producer} TO my_service;
 -- Roles are cluster-wide, so their names start with the schema name.
@@ -7,8 +8,39 @@
 BEGIN;
 -- Notices of existing memberships would hide the warnings.
 SET LOCAL client_min_messages TO warning;
--- The prefix is passed as a setting, because it could contain the delimiter of a DO block.
+-- Names are passed as settings, because they could contain the delimiter of a DO block.
 SET outbox.roles TO {roles};
+SET LOCAL outbox.prefix TO {prefix};
+SET LOCAL outbox.schema TO {schema};
+
+-- A forgotten or misspelled prefix must not hand the outbox to other roles. The owner of its tables shows the prefix.
+-- An outbox without roles follows the database's others. Roles without a prefix may always get one.
+DO $prefix$
+DECLARE
+  given text := pg_catalog.current_setting('outbox.prefix');
+  existing record;
+BEGIN
+  SELECT n.nspname, o.rolname, prefix INTO existing
+    FROM pg_catalog.pg_class AS c
+    JOIN pg_catalog.pg_namespace AS n ON n.oid = c.relnamespace
+    JOIN pg_catalog.pg_roles AS o ON o.oid = c.relowner
+    JOIN pg_catalog.pg_roles AS relay ON relay.rolname = pg_catalog.left(o.rolname, -9) || '_relay',
+         pg_catalog.left(o.rolname, -pg_catalog.length('_' || n.nspname || '_migrator')) AS prefix
+   WHERE c.relname = 'events' AND o.rolname = pg_catalog.concat_ws('_', nullif(prefix, ''), n.nspname, 'migrator')
+     -- The roles of the schema pg start with outbox_pg, which is no prefix.
+     AND o.rolname <> 'outbox_pg_migrator'
+   ORDER BY n.nspname = pg_catalog.current_setting('outbox.schema') DESC, prefix = given DESC, prefix DESC, n.nspname
+   LIMIT 1;
+
+  IF existing.prefix NOT IN ('', given)
+     AND NOT coalesce(nullif(pg_catalog.current_setting('outbox.change_prefix', true), '')::boolean, false) THEN
+    RAISE 'role % owns the outbox %, but this script lacks its prefix; run `outbox-relay migrate roles --prefix %`',
+      existing.rolname, existing.nspname, existing.prefix
+      USING HINT = 'If you mean to use other roles, add `--change-prefix` instead.';
+  END IF;
+END
+$prefix$;
+
 DO $roles$
 DECLARE
   duty text;
@@ -38,7 +70,6 @@ END
 $roles$;
 
 -- Only an owner can grant privileges. An administrator who is no superuser, as on RDS, must be a member of the owner.
-SET LOCAL outbox.schema TO {schema};
 DO $administrator$
 DECLARE
   producer name := pg_catalog.current_setting('outbox.roles') || '_producer';
@@ -140,6 +171,12 @@ BEGIN
     JOIN pg_catalog.pg_roles AS relay ON relay.rolname = pg_catalog.left(o.rolname, -9) || '_relay'
    WHERE c.oid = 'events'::regclass AND o.rolname LIKE '%!_migrator' ESCAPE '!' AND o.rolname <> migrator
      AND pg_catalog.has_table_privilege(relay.oid, c.oid, 'DELETE');
+
+  -- An outbox may return to its earlier roles. Their migrator became a member of the next, which must now join it.
+  IF EXISTS (SELECT FROM pg_catalog.pg_auth_members
+              WHERE roleid = former AND member = pg_catalog.quote_ident(migrator)::regrole) THEN
+    EXECUTE pg_catalog.format('REVOKE %s FROM %I', former, migrator);
+  END IF;
 
   FOR leaver IN
     WITH used AS (

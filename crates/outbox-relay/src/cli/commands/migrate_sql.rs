@@ -15,12 +15,17 @@ use crate::cli::source;
 
 // tidy: this text is printed, not executed
 const SHARE_ROLES: &str = "SET outbox.share_roles TO on;\n";
+// tidy: this text is printed, not executed
+const CHANGE_PREFIX: &str = "SET outbox.change_prefix TO on;\n";
 
 #[derive(Debug, Args)]
 pub(crate) struct RolesArgs {
     /// Start each role's name with NAME, to keep it apart from those of another database on the server
     #[arg(long, value_name = "NAME", value_parser = parse_prefix)]
     prefix: Option<String>,
+    /// Allow another prefix than the database's outboxes have, or none
+    #[arg(long)]
+    change_prefix: bool,
     /// Allow roles that another database uses too; their members can reach the events of both
     #[arg(long)]
     shared: bool,
@@ -104,7 +109,9 @@ pub(crate) fn roles_sql(outbox: &Outbox, args: &RolesArgs) -> String {
         _ => names.sql(schema),
     };
 
-    if args.shared { format!("{SHARE_ROLES}{script}") } else { script }
+    let share_roles = if args.shared { SHARE_ROLES } else { "" };
+    let change_prefix = if args.change_prefix { CHANGE_PREFIX } else { "" };
+    format!("{share_roles}{change_prefix}{script}")
 }
 
 /// Returns the outboxes that one script can cover.

@@ -39,6 +39,7 @@ fn each_role_runs_its_commands_and_errors_name_the_missing_grant() {
     let prefixed = done(&owner, &["migrate", "roles", "--prefix", "shop", "--shared"]);
     assert!(prefixed.starts_with("SET outbox.share_roles TO on;") && prefixed.contains(" TO shop_outbox_relay;"));
     assert!(!prefixed.contains(" outbox_relay"), "{prefixed}");
+    assert!(done(&owner, &["migrate", "roles", "--change-prefix"]).starts_with("SET outbox.change_prefix TO on;"));
     let others = "SELECT (SELECT count(*) FROM pg_class WHERE relnamespace = n.oid AND relowner <> r.oid),
                          (SELECT count(*) FROM pg_proc WHERE pronamespace = n.oid AND proowner <> r.oid)
                     FROM pg_namespace AS n, pg_roles AS r WHERE nspname = 'outbox' AND rolname = 'outbox_migrator'";
