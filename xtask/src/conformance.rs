@@ -1,4 +1,4 @@
-//! Generates `docs/brokers/conformance.md` from the ledger, the file in which a test run records its results.
+//! Generates `tests/conformance.md` from the ledger, the file in which a test run records its results.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt::Write as _;
@@ -11,7 +11,7 @@ use crate::brokers::{self, BROKERS, Broker, ClusterRun, Server};
 use crate::cargo::root;
 
 /// The path of the page, relative to the workspace root.
-const PAGE: &str = "docs/brokers/conformance.md";
+const PAGE: &str = "tests/conformance.md";
 
 /// If this variable is set, the page is regenerated instead of checked.
 const UPDATE_VARIABLE: &str = "UPDATE_DOCS";

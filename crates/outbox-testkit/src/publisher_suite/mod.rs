@@ -3,7 +3,7 @@
 //! Implement [`PublisherHarness`] and call [`publisher_suite!`](crate::publisher_suite!) to generate one test per
 //! check. A check panics if the publisher violates the contract. For an undeclared capability, it verifies the
 //! documented refusal. A check that the harness cannot support prints *not claimed* instead of passing silently.
-//! Results are recorded by package and calling module, for the manual's conformance page.
+//! Results are recorded by package and calling module, for `tests/conformance.md`.
 
 pub mod delivery;
 pub mod duplicates;

@@ -1,4 +1,4 @@
-//! Records the result of each check for the table in `docs/brokers/conformance.md`.
+//! Records the result of each check for the table in `tests/conformance.md`.
 
 use std::cell::RefCell;
 
