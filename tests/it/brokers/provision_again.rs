@@ -116,7 +116,7 @@ async fn interrupted_run_is_completed_on_rabbitmq() {
 #[tokio::test(flavor = "multi_thread")]
 async fn interrupted_run_is_completed_on_nats_and_redis() {
     assert!(events_arrive_after_each_interruption("nats", "&stream_subjects=NAME.>").await > 1);
-    assert_eq!(events_arrive_after_each_interruption("redis", "").await, 0, "there is nothing to create");
+    assert!(events_arrive_after_each_interruption("redis", "").await > 1);
 }
 
 /// The emulator would put a proxy's address into the queue's URL. Creating the queue is the only step.

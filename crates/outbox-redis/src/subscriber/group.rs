@@ -8,7 +8,7 @@
 
 use std::time::Duration;
 
-use outbox_core::{MAX_RECEIVE_BYTES, Start, SubscribeError};
+use outbox_core::{BrokerObject, MAX_RECEIVE_BYTES, ObjectState, Provision, Start, SubscribeError};
 use redis::{Cmd, Value};
 use tokio::try_join;
 
@@ -93,6 +93,38 @@ impl<'a> Group<'a> {
         // Every batch begins with this request. It reports a missing permission or another consumer's pending entries.
         self.ensure_exists_and_find_pending().await?;
         Ok(())
+    }
+
+    /// Looks for the stream, and creates it if `mode` says so. Returns `None` if the login may not look.
+    pub(super) async fn provision_stream(&self, mode: Provision) -> Result<Option<BrokerObject>, SubscribeError> {
+        self.check_stream_name().await?;
+
+        let stream_info = self.inspector.stream_info().await?;
+        if self.inspector.was_refused() {
+            return Ok(None);
+        }
+
+        let state = if stream_info.is_some() {
+            ObjectState::Exists
+        } else if mode == Provision::Create {
+            self.create_with_stream().await?;
+            ObjectState::Created
+        } else {
+            ObjectState::Missing
+        };
+        Ok(Some(BrokerObject::new("stream", &self.config.stream, state)))
+    }
+
+    /// Creates an empty stream, which Redis does only together with a group. Every start is the same in such a stream.
+    async fn create_with_stream(&self) -> Result<(), SubscribeError> {
+        let mut command = redis::cmd("XGROUP");
+        command.arg("CREATE").arg(&self.config.stream).arg(&self.config.group).arg("0").arg("MKSTREAM");
+
+        match self.client.send::<()>(&command).await {
+            // Another process has just created the group.
+            Err(CommandError::Redis(error)) if error.code() == Some("BUSYGROUP") => Ok(()),
+            response => response.map_err(|error| self.client.command_failure(&error)),
+        }
     }
 
     /// Fails for a name such as `orders,refunds` or `events:*`, which is probably meant as a list or a pattern. It is
@@ -199,7 +231,7 @@ impl<'a> Group<'a> {
         match self.client.send::<()>(&command).await {
             Ok(()) => Ok(()),
             Err(error) if error.mentions("requires the key to exist") => {
-                let problem = "the stream does not exist; check its name, or wait for the first event to create it";
+                let problem = "the stream does not exist; check its name, or run `outbox-relay provision --apply`";
                 Err(self.client.error(problem))
             }
             // Another subscriber has just created the group.

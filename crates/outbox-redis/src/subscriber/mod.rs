@@ -26,8 +26,8 @@ use std::fmt;
 
 use async_trait::async_trait;
 use outbox_core::{
-    ConfigError, Coverage, Decoding, Delivery, MAX_RECEIVE_BYTES, Origin, Position, Progress, Start, SubscribeError,
-    Subscriber,
+    BrokerObject, ConfigError, Coverage, Decoding, Delivery, KnownUse, MAX_RECEIVE_BYTES, Origin, Position, Progress,
+    Provision, ProvisionError, Start, SubscribeError, Subscriber,
 };
 
 pub use self::config::RedisSubscriberConfig;
@@ -44,9 +44,9 @@ use crate::connection::{Connection, Endpoint};
 /// Other kinds of client must not use the group; `receive` fails while one has pending entries.
 ///
 /// # Setup
-/// A missing group is created at the beginning of the stream, and `receive` fails until the stream exists. With
-/// [`RedisSubscriberConfig::with_start_from_now`], a missing group is created at the stream's end, and a missing stream
-/// is created too.
+/// A missing group is created at the beginning of the stream. `receive` fails until `provision` or the first event has
+/// created the stream. With [`RedisSubscriberConfig::with_start_from_now`], a missing group is created at the stream's
+/// end, and a missing stream is created too.
 ///
 /// The user needs the commands `PING`, `XPENDING`, `XREADGROUP`, `XACK` and `XGROUP CREATE`, and `SELECT` for a
 /// database other than 0. Positions and lag also need `XINFO`, `XRANGE` and `XREVRANGE`.
@@ -208,6 +208,15 @@ impl Subscriber for RedisSubscriber {
         // Unlike the other methods, this one does not keep the connection. The next call opens a new one.
         let connection = self.take_connection().await?;
         Group::new(&connection, &self.config, &self.start).check().await
+    }
+
+    async fn provision(&mut self, mode: Provision, _: KnownUse<'_>) -> Result<Vec<BrokerObject>, ProvisionError> {
+        let failure = |error: SubscribeError| ProvisionError::new(error.to_string());
+
+        let connection = self.take_connection().await.map_err(failure)?;
+        let group = Group::new(&connection, &self.config, &self.start);
+        let stream = group.provision_stream(mode).await.map_err(failure)?;
+        Ok(Vec::from_iter(stream))
     }
 
     fn subscription(&self) -> Option<String> {

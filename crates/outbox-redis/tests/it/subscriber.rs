@@ -1,6 +1,6 @@
 //! The subscriber's paging, starting position and checks, and other producers' entries.
 
-use outbox_core::{Origin, Position, Subscriber};
+use outbox_core::{KnownUse, ObjectState, Origin, Position, Provision, Subscriber};
 use outbox_fixtures::publishing::LONG_TIMEOUT;
 use outbox_fixtures::redis::{command, shared_url, unique_name};
 use outbox_redis::{RedisSubscriber, RedisSubscriberConfig};
@@ -36,6 +36,24 @@ async fn start_from_now_skips_only_entries_before_the_first_start() {
         command::<()>(&url, &["XADD", &stream, "*", "payload", "new"]).await;
         assert_eq!(receive_raw(&mut subscriber(), 1).await[0].body, "new");
     }
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn provisioning_lets_a_subscriber_start_before_the_first_event() {
+    let (url, stream) = (shared_url(), unique_name());
+    let mut subscriber = RedisSubscriber::connect(config(&url, &stream)).unwrap();
+    for (mode, state) in [
+        (Provision::Inspect, ObjectState::Missing),
+        (Provision::Create, ObjectState::Created),
+        (Provision::Create, ObjectState::Exists),
+    ] {
+        let objects = subscriber.provision(mode, KnownUse::default()).await.unwrap();
+        assert_eq!(objects[0].state, state);
+    }
+
+    assert!(subscriber.receive(9).await.unwrap().is_empty());
+    command::<()>(&url, &["XADD", &stream, "*", "payload", "first"]).await;
+    assert_eq!(receive_raw(&mut subscriber, 1).await[0].body, "first");
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
