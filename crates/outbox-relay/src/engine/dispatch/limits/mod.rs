@@ -219,3 +219,46 @@ pub(crate) struct EndedCall {
     slot_topic: Option<Arc<str>>,
     request: EndedRequest,
 }
+
+#[cfg(test)]
+mod tests {
+    use outbox_core::{CallMode, RequestLimits};
+
+    use super::*;
+    use crate::RouteConfig;
+    use crate::engine::quota::Quota;
+    use crate::engine::shared::SharedRoute;
+    use crate::telemetry::Reporter;
+
+    /// Returns how many requests an outbox may have, however many the other busy outboxes have taken.
+    fn guaranteed_requests(limits: RequestLimits, busy_outboxes: usize) -> usize {
+        let route = Arc::new(SharedRoute::default());
+        let mut quotas = Vec::new();
+        for _ in 0..busy_outboxes {
+            let mut quota = Quota::new(Some(Arc::clone(&route)));
+            quota.update(true, 0, 0);
+            quotas.push(quota);
+        }
+
+        let config = RouteConfig::new("orders");
+        let mut reporter = Reporter::new("orders");
+        let mut cx = Context::new(&config, &mut reporter, Instant::now(), 0);
+        cx.quota = quotas.pop().unwrap();
+
+        let mut calls = Calls::new(&cx, Capabilities::CAUTIOUS.with_calls(CallMode::Requests(limits)));
+        while calls.process_wide_limit(&cx).is_none() {
+            calls.in_flight += 1;
+        }
+        assert_eq!(calls.process_wide_limit(&cx), Some(limits.total));
+        calls.in_flight
+    }
+
+    #[test]
+    fn busy_outboxes_get_equal_shares_of_a_brokers_requests() {
+        let broker = RequestLimits::new(64).with_aggregates_per_request(10);
+        assert_eq!([1, 2, 4, 100].map(|busy| guaranteed_requests(broker, busy)), [64, 32, 16, 1]);
+
+        let webhook = RequestLimits::new(64);
+        assert_eq!(guaranteed_requests(webhook, 2), 1);
+    }
+}
