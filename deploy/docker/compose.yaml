@@ -1,4 +1,4 @@
-# PostgreSQL, RabbitMQ and a relay, for evaluation; see docs/operations/deploying.md. Ports are published only on loopback.
+# PostgreSQL, RabbitMQ and a relay, for evaluation; see README.md. Ports are published only on loopback.
 name: outbox
 
 x-relay: &relay

@@ -3,6 +3,10 @@
 //! A publisher classifies each failure, and the relay reacts in one of two ways:
 //! - If the event is at fault, it waits for a retry, and only its aggregate waits with it.
 //! - Otherwise the relay pauses the event's topic or the whole destination, and sends probes to test for recovery.
+//!
+//! Counting every failure as an attempt would blame valid events for an outage. Treating every failure as an outage
+//! would let one invalid event stop all delivery. Only the publisher can tell them apart. No kind is final, because a
+//! deploy can fix even a rejection. Kind names appear in tables and logs, so they are stable.
 
 use std::error::Error;
 use std::fmt;

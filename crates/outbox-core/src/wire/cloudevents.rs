@@ -6,6 +6,15 @@
 //! as headers with the prefix `ce-`, and are sent in place of generated ones.
 //!
 //! <https://github.com/cloudevents/spec/blob/v1.0.2/cloudevents/spec.md>
+//!
+//! CloudEvents forbids control characters and Unicode noncharacters in attributes. In values that contain them, these
+//! characters and `%` are percent-encoded on every protocol.
+//!
+//! A binary payload whose content type starts with `application/cloudevents` always uses structured mode, so that
+//! consumers do not mistake it for the enclosing event.
+//!
+//! RabbitMQ uses the 1.0.2 AMQP binding. NATS uses the subsequent draft binding, because 1.0.2 defines only structured
+//! mode.
 
 use std::borrow::Cow;
 use std::time::SystemTime;

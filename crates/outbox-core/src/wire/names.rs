@@ -3,6 +3,17 @@
 //! The new name is a prefix and the percent-encoded original. For most names it has only letters, digits and `-`, which
 //! every protocol and HTTP proxy passes on. A header that already has the prefix is renamed too, so that restoring a
 //! name is never ambiguous.
+//!
+//! These names are reserved, ignoring case:
+//!
+//! - Every format: its own headers, `content-type` and `outbox-header-*`.
+//! - CloudEvents: the attribute prefix, followed by `-`, `_` or `:`.
+//! - NATS: names that contain `nats-`. Their hyphens are encoded too: `outbox-header-origin%2Dnats%2Dcluster`.
+//! - RabbitMQ: `CC`, `BCC`, `x-delivery-count` and `x-acquired-count`, in exactly this case.
+//! - Redis: `payload`.
+//! - Pub/Sub: `goog*`, except `googclient_traceparent` and `googclient_tracestate`.
+//! - HTTP: the headers that control the request, which `outbox-webhook` lists, configured headers, and all but one of
+//!   the names that differ only in case.
 
 use super::{percent_decode, percent_encode};
 use crate::Headers;

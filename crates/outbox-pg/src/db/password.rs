@@ -1,4 +1,7 @@
 //! Obtains and caches short-lived database passwords.
+//!
+//! A password command has 8 s. The password is cached for 60 s, or until the server rejects it. A failure counts as a
+//! database outage.
 
 use std::fmt;
 use std::pin::Pin;

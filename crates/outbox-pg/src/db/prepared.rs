@@ -14,6 +14,8 @@
 //! | `Pooled` | There is a pooler | `EXECUTE` alone, which fails if the backend lacks the statement |
 //! | `WarmingUp` | A backend has just lacked a statement | `EXECUTE`, after `PREPARE` if the backend lacks it |
 //! | `Unprepared` | Preparing is untested, refused or not worthwhile | The statement's whole text |
+//!
+//! Behind a pooler, the server's log lines about `prepared statement "outbox_…"` are harmless.
 
 use std::hash::{DefaultHasher, Hash as _, Hasher as _};
 use std::sync::LazyLock;

@@ -12,6 +12,31 @@
 //!
 //! It may decide on a `Jump`, which moves a position past messages that were not stored. The skipped range is a gap,
 //! and stays in the partition's row until an operator acknowledges it.
+//!
+//! # Cases
+//!
+//! | What happened | The consumer |
+//! |---|---|
+//! | The database restarted, failed over or was restored | Receives the lost messages again |
+//! | The subscription was deleted or renamed, or the server got another address | Continues at the stored position |
+//! | Another client moved the subscription ahead | Follows it, and reports a possible gap |
+//! | The stream or topic was recreated | Reads it from the beginning, and reports a possible gap |
+//! | The consumer changed servers | Starts as a new one, and reports a possible gap within 30 s of receiving there |
+//! | The broker's retention, a purge or trimming deleted unread messages | Reports a gap |
+//!
+//! # Skipping messages
+//!
+//! To skip messages on purpose, move the broker's position with its own tools, and acknowledge the gap. If they predate
+//! a database restart, failover or restore, also stop the consumer and run `DELETE FROM consumer_NAME.positions`. Do
+//! the same to make a deleted subscription start afresh.
+//!
+//! # Losses that are not reported
+//!
+//! - Kafka: compaction.
+//! - NATS: limits per subject, a purge of one subject, per-message TTL, deletion of single messages, and interest
+//!   retention with a filter.
+//! - Redis: `XDEL`.
+//! - RabbitMQ and SQS: any, because they have no positions. `provision` reports settings that drop messages.
 
 use outbox_core::StoreError;
 use sqlx::postgres::{PgArguments, PgRow};

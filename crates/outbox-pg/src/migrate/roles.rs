@@ -1,5 +1,8 @@
 //! The database roles of an outbox. Roles are cluster-wide, so their names include the schema name, and the script that
 //! grants their privileges refuses roles that another database uses.
+//!
+//! The script transfers the tables to the migrator's role. A long transaction can make it pause producers for 2 s and
+//! ask for another run.
 
 use std::borrow::Cow;
 

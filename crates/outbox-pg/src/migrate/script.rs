@@ -2,6 +2,8 @@
 //!
 //! A script skips the migrations that the schema has. A migration tool can therefore run it after `migrate up`, or
 //! after the tool has reset only the application's own schema, as Flyway's `clean` does.
+//!
+//! Flyway's `clean` keeps the outbox unless `flyway.schemas` lists it.
 
 use super::records::CREATE_TABLE;
 use super::steps::{STEPS, Step};

@@ -1,4 +1,23 @@
 //! The embedded migrations and their sqlx-compatible checksums.
+//!
+//! # Internal objects
+//!
+//! The functions `history_partitions`, `extend_history`, `purge_history` and `ring_doorbell` are internal. So are
+//! `order_at_commit`, `mark_history` and `renumber_moved`, which keep the order with the domain `event_counter` and the
+//! sequence `history_mark`. `history_between` is unused, but relays of 0.2.0 check that it exists.
+//!
+//! `cancel`, `extend_history`, `purge_history`, `order_at_commit`, `mark_history` and `renumber_moved` are
+//! `SECURITY DEFINER` and revoked from `PUBLIC`. The rest use the caller's privileges.
+//!
+//! Each partition of `history` has its own primary key `(id, event_id, published_at)`, and no other index. No migration
+//! creates the table `capture_copied`, which comes from `wal sql`, or the column `queues` of `config_in_force`, which
+//! the first queued destination adds. `capture_copied` holds the keys of captured rows that await clean-up.
+//!
+//! | First key of an advisory lock | Held by |
+//! |---|---|
+//! | 1869968482 | A sleeping relay, for the doorbell. The second key is the OID of `events` |
+//! | 1869968483 | A running relay, for crash detection |
+//! | 1869968488 | A command that pauses relays, such as `events erase`, until its transaction ends |
 
 use sqlx::SqlSafeStr;
 use sqlx::migrate::{Migration, MigrationType};

@@ -8,6 +8,8 @@
 //! Normally each call scans from the beginning, and so tries all rejected events again. If there are too many for one
 //! call, it would never reach the newly due events behind them. The rejected events then form a backlog: calls start
 //! after it, and a separate scan retries it once a minute.
+//!
+//! A refused event is retried every 5 s, or every minute once about 100 events are refused.
 
 use std::time::Duration;
 

@@ -39,6 +39,15 @@
 //!
 //! # Health checks
 //! `status` and `check --connect` test the replication connection from the machine where they run.
+//!
+//! # Why events are copied
+//!
+//! Teams that leave Debezium often cannot change their producers, and some delete each row in the inserting
+//! transaction. Such events exist only in the WAL. But a replication stream has one position, whereas retries must
+//! reread single events.
+//!
+//! Capture therefore inserts decoded events into `events`. Publishing from the stream would duplicate ordering, retries
+//! and load sharing, and a broker outage would retain WAL.
 
 mod admin;
 mod backfill;

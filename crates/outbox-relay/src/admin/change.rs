@@ -5,6 +5,15 @@
 //!
 //! The HTTP API applies one batch per request. The next request continues the job, by passing `after` and `until` from
 //! the previous response.
+//!
+//! One transaction handles at most:
+//!
+//! - 1,000 dead letters or published events, or 10,000 undelivered or scheduled ones
+//! - 16 MiB
+//! - one second's events, with `--rate`
+//!
+//! A reason or an actor has up to 100,000 characters. Discarding or erasing events, purging dead letters, pausing a
+//! route, `wal accept` and `wal skip` need a reason that is not blank.
 
 use std::collections::HashSet;
 use std::sync::Arc;

@@ -3,6 +3,9 @@
 //! Each request reads one database snapshot, so that an event that moves between tables is seen exactly once. The large
 //! tables have no index for these searches. A search therefore has a time limit, after which it stops and returns a
 //! cursor from which to continue.
+//!
+//! In a large history, the order of the results is only approximate. `events list` takes the settings `ordering` and
+//! `history.keep` from the running relays. Its own configuration applies only if none has reported them.
 
 use std::time::{Duration, Instant, SystemTime};
 

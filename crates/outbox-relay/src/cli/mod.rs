@@ -2,6 +2,8 @@
 //!
 //! [`Cli`] adds your own publishers and transforms to it. See `outbox-relay --help` and
 //! `docs/reference/configuration.md`.
+//!
+//! In a pipe or file, a list's rows are not padded, and its headings go to stderr.
 
 mod all_outboxes;
 mod args;

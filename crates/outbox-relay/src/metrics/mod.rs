@@ -10,6 +10,15 @@
 //! ```
 //!
 //! Values are read from atomics, without a registry. `docs/reference/metrics.md` lists all families.
+//!
+//! # Accuracy
+//!
+//! - Database gauges are sampled every 15 s on a dedicated connection with a 2 s statement timeout. A gauge is omitted
+//!   if its last query failed, so values are at most about 30 s old.
+//! - The pending estimate comes from PostgreSQL statistics. A late commit with a lower ID can take a minute to be
+//!   counted.
+//! - `outbox_delivery_latency_seconds` and `outbox_unrouted_oldest_age_seconds` compare the database and relay clocks.
+//!   Clock skew distorts these metrics but does not affect delivery.
 
 mod families;
 mod figures;

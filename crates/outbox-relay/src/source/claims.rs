@@ -8,6 +8,10 @@
 //!
 //! A shared schema is detected only if both consumers ran in the last hour, and differ in name, subscription and any
 //! HTTP handler's URL. The URL's query is ignored, and `localhost:8080` on two hosts counts as the same URL.
+//!
+//! Within one database, a second consumer of a subscription receives nothing until the first has been stopped for an
+//! hour. A rolling deploy can rename a `[[consumer]]`, move its broker or change its handler's URL. Changing all three
+//! takes two deploys.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering::Relaxed};

@@ -3,6 +3,18 @@
 //! A [`Connector`] parses the connection string anew for each connection, because its credentials can be rotated. The
 //! string may list several hosts. The connector tries each once, starting with the one that worked last. It removes
 //! passwords from the errors, and adds a remedy where it knows one.
+//!
+//! With several hosts, `connect_timeout` applies to each, up to 10 s. Transport parameters such as `keepalives` are
+//! ignored.
+//!
+//! # Amazon RDS
+//!
+//! Without the feature `sqs`, `sns` or `kafka`, the binary cannot sign IAM tokens. Use `aws rds generate-db-auth-token`
+//! as the password command instead.
+//!
+//! A relay pins the connections of RDS Proxy. If it must use the proxy, set `listen_url`. It then needs the system's CA
+//! certificates too, because the proxy's certificate comes from AWS Certificate Manager. The proxy is untested, and
+//! cannot serve capture.
 
 mod conninfo;
 mod failure;

@@ -4,6 +4,9 @@
 //!
 //! The job selects only events from before its cutoff, so that a redriven event that fails once more is not selected a
 //! second time. Only a purge of the history goes by `--before` alone.
+//!
+//! A change to one outbox exits 1 if it has `--event-id` and finds none of those events. `dead-letters redrive` and
+//! `discard` also exit 1, and change nothing, if an ID is that of a blocked event.
 
 use std::time::{Duration, Instant};
 

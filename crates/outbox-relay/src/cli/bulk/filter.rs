@@ -1,4 +1,10 @@
 //! Filter and pagination flags.
+//!
+//! Values are exact, except that `inbox verify` also takes a route's patterns. In `--error-pattern`, `*` stands for a
+//! word with a digit, other than an HTTP status code or a URL's host and port.
+//!
+//! Commands, the API and the console accept the same times, including `2026-12-24 18:00:00+01` and `2026-12-24 18:00`.
+//! A date is its midnight. A duration is an age, except for `--in` and `--due-before`.
 
 use clap::Args;
 use outbox_core::EventId;

@@ -1,4 +1,6 @@
 //! `enqueue`: writes events into the outbox, in one transaction.
+//!
+//! It writes up to 256 MiB of events.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt::Display;

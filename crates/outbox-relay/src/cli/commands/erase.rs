@@ -7,6 +7,9 @@
 //! An event that has not been delivered is erased only on request, because its receivers would never get it.
 //!
 //! The report also lists the places that the command cannot reach, such as the broker and backups.
+//!
+//! With `--output json`, those places are in `not_reached`. Each outbox's `unpublished_types` counts the erased events
+//! that were scheduled, undelivered or dead, by event type.
 
 use std::collections::BTreeMap;
 

@@ -1,6 +1,8 @@
 //! `wal`: sets up, inspects and removes change data capture.
 //!
 //! Relays do the copying. These commands only call `CaptureService` and print its results.
+//!
+//! `status`, `wait` and `drop` work without `[capture]`, and `status` exits 0 even with a problem.
 
 use std::time::{Duration, Instant};
 

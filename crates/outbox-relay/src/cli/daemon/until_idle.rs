@@ -6,6 +6,17 @@
 //! The command runs one relay for the main outbox, and another for each destination's queue. All run at the same time,
 //! but each first waits until events are no longer being copied to it. Capture copies events into the main outbox, and
 //! the main relay copies them into the queues.
+//!
+//! Outages are retried until the timeout, and stopping can take another `relay.shutdown_grace`. Retention runs once.
+//!
+//! Overlapping runs are safe, but slower. Say cron starts a run while the previous one is still working. The new run
+//! publishes its share. It then waits 1.5 times `relay.lease`, by default 22.5 s, in case the other has crashed.
+//!
+//! - **Webhooks.** An ambiguous failure, such as HTTP 500, is retried until the timeout. `blame_after` starts again
+//!   with each run. Set it below the timeout if such events should use attempts.
+//! - **Capture.** The run first waits for capture to catch up, which can take `capture.idle_checkpoint`.
+//! - **Queued destinations.** Their queues are delivered after the outbox, or once half of the timeout has passed. Keep
+//!   `queue = true` until a run has emptied the queue.
 
 use std::time::Duration;
 

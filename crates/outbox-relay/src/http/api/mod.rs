@@ -1,6 +1,28 @@
 //! The admin API under `/api/v1`. It uses its own database connections, so delivery never waits for it.
 //!
 //! Every request, even one for an unknown path, passes through [`guard`] before it reaches a handler.
+//!
+//! Without a default outbox, a request that selects none returns 400. Only `/status` then describes the first outbox.
+//! Without `?outbox`, it also lists the problems of the others. A blocked event is not a dead letter, so a dead-letter
+//! request for its ID returns 404.
+//!
+//! The default token file is named after the configuration file, and must have the same owner. A token file is read for
+//! each request, but the default one must exist when the relay starts. While a file is missing or invalid, its token is
+//! refused, and the log says why. The API sends no CORS headers.
+//!
+//! # Limits
+//!
+//! | Resource | Limit |
+//! |---|---|
+//! | Database connections | 2, outside `max_connections`; further requests wait 5 s, then receive 429 |
+//! | Database requests | 10 per second, burst 20, then 429; each opens a connection |
+//! | `/readyz` without a relay in the process | Exempt: 1 more connection, and a result is reused for 1 s |
+//! | Response time | 25 s, including up to 20 s waiting for another operator |
+//! | Headers; body | 16 KiB; 64 KiB, enough for 1,000 event ids |
+//! | Event search; displayed event | 0.7 s, then a cursor; 65,536 characters of payload |
+//! | Displayed dead letter | 8 MiB, to bound memory; use the CLI for larger ones |
+//!
+//! With many outboxes, the API's connections count toward `outboxes.max_connections`.
 
 mod access;
 mod body;

@@ -10,6 +10,12 @@
 //!
 //! Rows are selected by event ID, so a selection includes any other event in that state with the same ID. A bulk change
 //! ignores events that fail after its preview. Pending events can be discarded only if they are unrouted.
+//!
+//! The keys are `/` to search, `1` to `5` to switch pages, and `j` or `k` to select a row. A link that ends in
+//! `#name=NAME&token=TOKEN` signs in by itself, but can stay in the browser's history.
+//!
+//! The search shows an event at the destinations of the current routes, so one that was added later is shown as if it
+//! had the event.
 
 mod audit;
 mod change;

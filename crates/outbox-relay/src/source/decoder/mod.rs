@@ -18,6 +18,9 @@
 //! - A route with a CloudEvents format sends the attributes on unchanged, as strings. It adds a missing `partitionkey`
 //!   if the message key or a mapping chose the aggregate.
 //! - With `format=cloudevents`, any other message is mapped only if the mapping has an `event_type`.
+//!
+//! A message has no known aggregate if it is a Debezium record without a key, or a CloudEvent without a key or
+//! `subject`. If a CloudEvent's `source` is its aggregate, map `aggregate_id` to that.
 
 mod advice;
 mod aggregate_type;

@@ -7,6 +7,10 @@
 //! depends on how the old relay finds its rows. One that polls marks each row as published, such as with `status=sent`.
 //!
 //! The command itself changes nothing.
+//!
+//! A `--mapping` file has up to 1 MiB. With `--output json`, the sample events are in the result. `--pending` gives the
+//! value that a rollback restores. It defaults to the constant defaults of the `--published` columns, or `NULL` for a
+//! time.
 
 mod mapping_file;
 mod report;

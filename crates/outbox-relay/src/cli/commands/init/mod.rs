@@ -2,6 +2,12 @@
 //!
 //! It can add a `[[route]]` that publishes the service's own outbox to a broker, and a `[[consumer]]` that delivers
 //! received events to an HTTP handler or to another broker.
+//!
+//! `init` creates a commented `outbox.toml` with the history turned on. Beside it are the admin token and, for a
+//! webhook, the signing secret `outbox.secret`. Only their owner can read these files.
+//!
+//! If the file exists, `init` appends a consumer or a first route, and removes nothing. It adds a RabbitMQ consumer's
+//! queue to the route's `bindings`, so that events wait for that queue.
 
 mod bindings;
 mod file;

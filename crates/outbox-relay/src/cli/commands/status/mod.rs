@@ -5,6 +5,9 @@
 //! - Usually it prints a section per outbox: first the application's own, then each destination's queue and each
 //!   consumer's outbox.
 //! - For tenants, it prints a table with a line for each.
+//!
+//! A Rust consumer that the login cannot read does not affect the exit code. To include it, apply
+//! `migrate roles --outbox NAME` and grant `consumer_NAME_operator`.
 
 mod details;
 mod headline;

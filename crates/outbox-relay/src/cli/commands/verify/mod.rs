@@ -5,6 +5,13 @@
 //!
 //! The inbox may also hold events from other producers. The command therefore counts all events that the consumer
 //! received in the period, and reports how many of them no comparison has covered.
+//!
+//! With `--output json`, that number is `not_compared`. These fields of each outbox say what its result leaves out, or
+//! whom it affects:
+//!
+//! - `never_received`: the types that never arrived, each with `aggregate_type`, `event_type` and the count `events`.
+//! - `unpublished`: the number of events that are pending or dead at the producer, or in its queues to brokers.
+//! - `destinations`: where `command` sends the missing events.
 
 mod comparison;
 mod consumer;

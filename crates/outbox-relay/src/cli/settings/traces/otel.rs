@@ -5,6 +5,12 @@
 //!
 //! The OpenTelemetry crates cannot do this. They skip malformed values silently, do not decode resource attributes,
 //! and read neither the certificate nor the variables that disable the export.
+//!
+//! These variables apply:
+//!
+//! - `OTEL_EXPORTER_OTLP_ENDPOINT`, `_HEADERS` and `_CERTIFICATE`, and their `_TRACES_` forms. gRPC is not supported.
+//! - `OTEL_SERVICE_NAME` and `OTEL_RESOURCE_ATTRIBUTES`.
+//! - `OTEL_SDK_DISABLED` and `OTEL_TRACES_EXPORTER=none`.
 
 use std::ffi::OsString;
 
