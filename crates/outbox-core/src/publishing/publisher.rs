@@ -24,7 +24,7 @@ use crate::{BrokerObject, ConfigError, Envelope, ErrorKind, Provision, Provision
 /// - If the broker deduplicates, it does so by the [send key](Envelope::send_key), never by the event ID. The event ID
 ///   travels in every message.
 /// - It bounds every wait, and declares the sum as its [`PublishDuration`].
-/// - It reconnects automatically and supports concurrent calls.
+/// - It reconnects automatically and supports 16 concurrent calls.
 /// - An empty batch does no I/O.
 /// - Errors, logs and `Debug` output never contain secrets or payloads.
 ///

@@ -5,13 +5,13 @@
 //! coordinator, the server that clients connect to. The other servers are workers, which hold the tables that Citus
 //! manages.
 //!
+//! Workers commit after the coordinator, so an event can arrive before its change is visible. After a crash, that can
+//! last for `citus.recover_2pc_interval`. Capture reads only the coordinator's WAL, so it misses the workers' rows.
+//!
 //! Citus does not count a plain table as a participant of a transaction. If the transaction also wrote to one worker,
 //! Citus commits that worker first and the coordinator afterwards, and a crash in between keeps the change without its
 //! event. Any write to a managed table makes Citus use two-phase commit instead. The outbox's tables therefore need the
 //! trigger from `migrate/sql/two_phase_commit.sql`, which makes such a write.
-//!
-//! Workers commit after the coordinator, so an event can arrive before its change is visible. After a crash, that can
-//! last for `citus.recover_2pc_interval`. Capture reads only the coordinator's WAL, so it misses the workers' rows.
 //!
 //! That trigger, `outbox_two_phase_commit`, writes to the empty table `two_phase_commit` whenever a statement inserts
 //! into or deletes from `events`, `scheduled` or the inbox. Its function is `SECURITY DEFINER`, so producers need no

@@ -3,6 +3,8 @@
 //! Set up the replication slot once with [`CaptureAdmin`], then run a [`Capture`] beside each relay. Only one of them
 //! can read the slot at a time. Captured events are published like any others, in commit order.
 //!
+//! `status` and `check --connect` test the replication connection from the machine where they run.
+//!
 //! ```no_run
 //! use outbox_pg::PgConfig;
 //! use outbox_pg::wal::{Capture, CaptureConfig, TableMapping};
@@ -36,9 +38,6 @@
 //! # A publication's owner
 //! A new owner is not a gap, but it hides earlier changes to the publication's options, so a relay must have seen
 //! those. Giving the publication, but none of its tables, to the superuser that `initdb` created causes a false gap.
-//!
-//! # Health checks
-//! `status` and `check --connect` test the replication connection from the machine where they run.
 //!
 //! # Why events are copied
 //!
