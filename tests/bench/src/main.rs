@@ -132,7 +132,7 @@ const SCENARIOS: &[Scenario] = &[
     },
     Scenario {
         name: "everyday-consumer",
-        about: "PostgreSQL CPU and statements of a consumer at 100 events/s, against a hand-written inbox",
+        about: "PostgreSQL CPU and latency of a consumer at 100 events/s, against a hand-written inbox",
         run: |settings, servers| Box::pin(everyday::consumer::run(settings, servers)),
     },
     Scenario {
@@ -359,6 +359,9 @@ async fn main() -> Outcome {
     }
     if std::env::args().nth(1).is_some_and(|first| first == everyday::textbook::CHILD) {
         return Box::pin(everyday::textbook::relay()).await;
+    }
+    if std::env::args().nth(1).is_some_and(|first| first == everyday::inbox::CHILD) {
+        return everyday::inbox::run();
     }
     let Some(settings) = Settings::from_arguments(std::env::args().skip(1))? else {
         println!("{}", settings::help(SCENARIOS));

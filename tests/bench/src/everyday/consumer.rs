@@ -1,4 +1,4 @@
-//! What a consumer costs its database when messages arrive one at a time, against a hand-written inbox.
+//! A consumer's database cost and latency when messages arrive one at a time, against a hand-written inbox.
 
 use std::ops::Range;
 use std::sync::Arc;
@@ -20,18 +20,20 @@ use crate::brokers::Destination as _;
 use crate::brokers::nats::{NAME, Stream};
 use crate::consumer::publish;
 use crate::latency::timeline::Timeline;
+use crate::latency::{P50, P99};
 use crate::relay_process::{self, CpuUtilization, RelayProcess};
 use crate::report::{Contestant, Figures, Measure, Report};
 use crate::servers::{Servers, postgres_options, record_postgres_version};
 use crate::settings::Settings;
 
 const ABOUT: &str = "\
-Messages reach NATS JetStream at random times, on the same schedule for both variants. The binary posts each event to a
-local webhook, which does not use the database. The figures are PostgreSQL's.
+Messages reach NATS JetStream at random times, on the same schedule for both variants. Each is a separate process that
+commits a message to PostgreSQL, reads it back and posts it to a local webhook, which does not use the database. Latency
+is measured from just before the publish until the webhook has the request. The other figures are PostgreSQL's.
 
-The hand-written inbox deduplicates and stores a batch in one statement, and acknowledges it. A second connection reads the
-new rows and deletes them, without a request in between. It works only as a single process, and has no positions, retries
-or dead letters.";
+The hand-written inbox deduplicates and stores a batch in one statement, and acknowledges it. A second connection reads
+the new rows, and deletes them once they are posted. It works only as a single process, and has no positions, retries or
+dead letters. Its requests have the payload, but not the event's headers.";
 
 const BACKENDS_CPU: Measure = Measure::new("backends_us_per_event", "its backends, µs/event");
 const SERVER_CPU: Measure = Measure::new("server_percent_of_a_core", "whole server, % of a core");
@@ -77,16 +79,17 @@ async fn run_contestant(server: &Postgres, nats: &Nats, name: &str, events: usiz
 
     let warm_up = events.div_ceil(4);
     let timeline = Arc::new(Timeline::new(warm_up + events));
+    let mut sink = Sink::new(&timeline);
+    let handler = sink.serve_webhooks().await?;
 
     let figures = if name == BY_HAND {
         sqlx::raw_sql(inbox::SCHEMA).execute(&mut connection).await?;
-        tokio::select! {
-            figures = Box::pin(measure(server, &mut connection, &*publisher, &timeline, warm_up)) => figures?,
-            Err(error) = Box::pin(inbox::consume(&url, &nats_url, &timeline)) => return Err(error),
-        }
+        let mut child = inbox::spawn(&url, &nats_url, &handler)?;
+        let figures = Box::pin(measure(server, &mut connection, &*publisher, &timeline, warm_up)).await?;
+        child.kill().await?;
+        figures
     } else {
-        let mut sink = Sink::new(&timeline);
-        let config = relay_config(&nats_url, &sink.serve_webhooks().await?);
+        let config = relay_config(&nats_url, &handler);
         relay_process::call(&url, &config, &["migrate", "up"])?;
         let relay = RelayProcess::start_with_config(&url, &config)?;
         let measured = Box::pin(measure(server, &mut connection, &*publisher, &timeline, warm_up)).await;
@@ -126,9 +129,10 @@ async fn measure(
     let calls: f64 = sqlx::query_scalar(CALLS).fetch_one(&mut *connection).await?;
 
     let events = (timeline.len() - warm_up) as f64;
+    let [p50, p99, _] = timeline.latency_percentiles(warm_up..timeline.len());
     let mut figures = vec![(BACKENDS_CPU, nanos_between(&before, &after) as f64 / 1e3 / events)];
     figures.extend(server_cpu);
-    figures.extend([(STATEMENTS, calls / events), (CONNECTIONS, after.len() as f64)]);
+    figures.extend([(STATEMENTS, calls / events), (P50, p50), (P99, p99), (CONNECTIONS, after.len() as f64)]);
     Ok(figures)
 }
 
@@ -146,6 +150,7 @@ async fn send_and_wait(publisher: &dyn Publisher, timeline: &Timeline, numbers: 
         let envelope = Envelope::new(i64::try_from(number)? + 1, EventId::from_uuid(Uuid::now_v7()), event);
         sends.push(async move {
             sleep_until(due).await;
+            timeline.record_start(number);
             publish(publisher, &[envelope.with_created_at(SystemTime::now())]).await
         });
     }

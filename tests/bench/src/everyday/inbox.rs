@@ -1,17 +1,27 @@
-//! The hand-written inbox: one task stores and acknowledges messages, and another reads, handles and deletes them.
+//! The hand-written inbox: one task stores and acknowledges messages, and another reads, posts and deletes them.
 
-use std::convert::Infallible;
+use std::collections::HashMap;
+use std::process::Stdio;
 
 use async_nats::jetstream::consumer::{AckPolicy, PullConsumer, pull};
-use futures_util::StreamExt as _;
+use bytes::Bytes;
+use futures_util::{StreamExt as _, TryStreamExt as _, stream};
+use http_body_util::{BodyExt as _, Full};
+use hyper::Request;
+use hyper_util::client::legacy::Client;
+use hyper_util::client::legacy::connect::HttpConnector;
+use hyper_util::rt::TokioExecutor;
 use outbox_core::wire::Format;
 use sqlx::{Connection as _, PgConnection};
+use tokio::process::{Child, Command};
 use tokio::sync::Notify;
+use tokio::task::block_in_place;
 
-use super::traffic;
 use crate::Outcome;
 use crate::brokers::nats::NAME;
-use crate::latency::timeline::Timeline;
+
+/// The first argument with which the benchmark runs itself as the hand-written inbox.
+pub(crate) const CHILD: &str = "--hand-written-inbox";
 
 pub(super) const SCHEMA: &str = "
     CREATE SCHEMA by_hand;
@@ -37,16 +47,39 @@ const DELETE: &str = "DELETE FROM by_hand.pending WHERE id > $1 AND id <= $2";
 /// The most messages that are stored at once, and the `LIMIT` of [`READ`].
 const BATCH: usize = 500;
 
-/// Consumes until it fails or is dropped. Handling an event records its arrival.
-pub(super) async fn consume(database: &str, nats: &str, timeline: &Timeline) -> Outcome<Infallible> {
+/// The most requests in flight, as in the relay by default.
+const REQUESTS: usize = 32;
+
+type HttpClient = Client<HttpConnector, Full<Bytes>>;
+
+/// Starts the inbox as a child process, which posts each event to the URL `handler`.
+pub(super) fn spawn(database: &str, nats: &str, handler: &str) -> Outcome<Child> {
+    let mut command = Command::new(std::env::current_exe()?);
+    command.args([CHILD, database, nats, handler]).stdin(Stdio::null()).kill_on_drop(true);
+    Ok(command.spawn()?)
+}
+
+/// Consumes until the process is killed.
+pub(crate) fn run() -> Outcome {
+    let arguments: Vec<String> = std::env::args().skip(2).collect();
+    let [database, nats, handler] = &arguments[..] else { return Err("expected DATABASE NATS HANDLER".into()) };
+
+    // On the benchmark's own runtime, every response would have to wake a second thread, which adds latency.
+    block_in_place(|| {
+        let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
+        runtime.block_on(consume(database, nats, handler))
+    })
+}
+
+async fn consume(database: &str, nats: &str, handler: &str) -> Outcome {
     let stored = Notify::new();
     tokio::select! {
         failed = Box::pin(receive(database, nats, &stored)) => failed,
-        failed = Box::pin(handle(database, timeline, &stored)) => failed,
+        failed = Box::pin(handle(database, handler, &stored)) => failed,
     }
 }
 
-async fn receive(database: &str, nats: &str, stored: &Notify) -> Outcome<Infallible> {
+async fn receive(database: &str, nats: &str, stored: &Notify) -> Outcome {
     let mut connection = PgConnection::connect(database).await?;
     let jetstream = async_nats::jetstream::new(async_nats::connect(nats).await?);
     let config =
@@ -75,21 +108,43 @@ async fn receive(database: &str, nats: &str, stored: &Notify) -> Outcome<Infalli
     Err("the subscription has ended".into())
 }
 
-async fn handle(database: &str, timeline: &Timeline, stored: &Notify) -> Outcome<Infallible> {
+async fn handle(database: &str, handler: &str, stored: &Notify) -> Outcome {
     let mut connection = PgConnection::connect(database).await?;
+    let client: HttpClient = Client::builder(TokioExecutor::new()).build_http();
     let mut cursor = 0_i64;
     loop {
         let rows: Vec<(i64, String, Vec<u8>)> = sqlx::query_as(READ).bind(cursor).fetch_all(&mut connection).await?;
-        for (_, _, payload) in &rows {
-            traffic::record(timeline, &String::from_utf8_lossy(payload));
+        let is_page_full = rows.len() == BATCH;
+
+        let mut last = cursor;
+        let mut by_aggregate: HashMap<String, Vec<Bytes>> = HashMap::new();
+        for (id, aggregate_id, payload) in rows {
+            by_aggregate.entry(aggregate_id).or_default().push(payload.into());
+            last = id;
         }
 
-        if let Some(&(last, ..)) = rows.last() {
+        let posts = by_aggregate.into_values().map(|payloads| post_in_order(&client, handler, payloads));
+        stream::iter(posts).buffer_unordered(REQUESTS).try_collect::<()>().await?;
+
+        if last > cursor {
             sqlx::query(DELETE).bind(cursor).bind(last).execute(&mut connection).await?;
             cursor = last;
         }
-        if rows.len() < BATCH {
+        if !is_page_full {
             stored.notified().await;
         }
     }
+}
+
+async fn post_in_order(client: &HttpClient, handler: &str, payloads: Vec<Bytes>) -> Outcome {
+    for payload in payloads {
+        let request = Request::post(handler).header("content-type", "application/json").body(Full::new(payload))?;
+        let response = client.request(request).await?;
+        let status = response.status();
+        response.into_body().collect().await?;
+        if !status.is_success() {
+            return Err(format!("the handler returned {status}").into());
+        }
+    }
+    Ok(())
 }

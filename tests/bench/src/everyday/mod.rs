@@ -3,7 +3,7 @@
 pub(crate) mod behind_blocked;
 pub(crate) mod consumer;
 pub(crate) mod held_snapshot;
-mod inbox;
+pub(crate) mod inbox;
 pub(crate) mod queues;
 pub(crate) mod service;
 pub(crate) mod tenants;

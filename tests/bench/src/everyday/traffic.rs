@@ -184,7 +184,7 @@ async fn respond(request: Request<Incoming>, timeline: Arc<Timeline>) -> hyper::
     Ok(Response::new(Empty::new()))
 }
 
-pub(super) fn record(timeline: &Timeline, text: &str) {
+fn record(timeline: &Timeline, text: &str) {
     if let Some(number) = number_in(text) {
         timeline.record_arrival(number);
     }
