@@ -13,6 +13,8 @@ use tokio::sync::mpsc;
 use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep_until};
 
+use crate::remote;
+
 const CHUNK_BYTES: usize = 64 * 1024;
 const MAX_DELAYED_CHUNKS: usize = 1024;
 
@@ -66,13 +68,13 @@ impl DelayProxy {
         gateway: Option<Gateway>,
         replacements: Arc<Replacements>,
     ) -> io::Result<Self> {
-        let (address, mut task) = (listener.local_addr()?, JoinSet::new());
-        task.spawn(async move {
+        let address = listener.local_addr()?;
+        let task = remote::spawn(listener, |listener| async move {
             let mut connections = JoinSet::new();
             while let Ok((client, _)) = listener.accept().await {
                 connections.spawn(forward(client, upstream, delay, Arc::clone(&replacements)));
             }
-        });
+        })?;
         Ok(Self { address, _task: task, _gateway: gateway })
     }
 

@@ -35,6 +35,7 @@ mod producers;
 mod relay;
 mod relay_process;
 mod relays;
+mod remote;
 mod report;
 mod results;
 mod servers;

@@ -18,9 +18,9 @@ use outbox_sqs::{SqsConfig, SqsPublisher};
 use tokio::net::TcpListener;
 use tokio::task::JoinSet;
 
-use crate::Outcome;
 use crate::brokers::{Destination, check_count, pipeline};
 use crate::delay::DelayProxy;
+use crate::{Outcome, remote};
 
 /// The most messages in a request.
 const BATCH: usize = 10;
@@ -83,12 +83,13 @@ impl Mock {
 
         let arrived = Arc::new(AtomicUsize::new(0));
         let counter = Arc::clone(&arrived);
-        let mut server = JoinSet::new();
-        server.spawn(serve(listener, None, Options::default(), move |request| {
-            let messages = service.count_messages(str::from_utf8(request.body()).unwrap_or_default());
-            counter.fetch_add(messages, Relaxed);
-            Reply::text(200, service.accept(messages))
-        }));
+        let server = remote::spawn(listener, |listener| {
+            serve(listener, None, Options::default(), move |request| {
+                let messages = service.count_messages(str::from_utf8(request.body()).unwrap_or_default());
+                counter.fetch_add(messages, Relaxed);
+                Reply::text(200, service.accept(messages))
+            })
+        })?;
 
         let endpoint = format!("http://{}", proxy.address());
         Ok((Self { service, endpoint, arrived, _server: server }, proxy))

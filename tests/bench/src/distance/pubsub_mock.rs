@@ -8,7 +8,7 @@ use serde_json::json;
 use tokio::net::TcpListener;
 use tokio::task::JoinSet;
 
-use crate::Outcome;
+use crate::{Outcome, remote};
 
 /// Listens on loopback until it is dropped.
 #[derive(Debug)]
@@ -23,18 +23,19 @@ impl PubSubMock {
         let url = format!("http://{}", listener.local_addr()?);
 
         let next_id = AtomicUsize::new(0);
-        let mut server = JoinSet::new();
-        server.spawn(serve(listener, None, Options::default(), move |request| {
-            // The relay publishes only to a topic that has a subscription.
-            if !request.uri().path().ends_with(":publish") {
-                return Reply::text(200, r#"{"subscriptions":["bench"]}"#);
-            }
+        let server = remote::spawn(listener, |listener| {
+            serve(listener, None, Options::default(), move |request| {
+                // The relay publishes only to a topic that has a subscription.
+                if !request.uri().path().ends_with(":publish") {
+                    return Reply::text(200, r#"{"subscriptions":["bench"]}"#);
+                }
 
-            let messages = str::from_utf8(request.body()).unwrap_or_default().matches("\"data\":").count();
-            let first = next_id.fetch_add(messages, Relaxed);
-            let ids: Vec<String> = (first..first + messages).map(|id| id.to_string()).collect();
-            Reply::text(200, json!({ "messageIds": ids }).to_string())
-        }));
+                let messages = str::from_utf8(request.body()).unwrap_or_default().matches("\"data\":").count();
+                let first = next_id.fetch_add(messages, Relaxed);
+                let ids: Vec<String> = (first..first + messages).map(|id| id.to_string()).collect();
+                Reply::text(200, json!({ "messageIds": ids }).to_string())
+            })
+        })?;
         Ok(Self { url, _server: server })
     }
 }
