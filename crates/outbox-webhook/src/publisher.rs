@@ -30,12 +30,12 @@ use crate::auth::{Token, TokenProvider};
 use crate::batch::{Batch, BatchSizes, Sent};
 use crate::config::{ConnectionSettings, RequestSettings, Responses, WebhookConfig};
 use crate::connection::Connector;
-use crate::encode::{EncodeSettings, HEADERS_IN_BODY, Outgoing, encode, header_bytes};
+use crate::encode::{EncodeSettings, HEADERS_IN_BODY, encode, header_bytes};
 use crate::error::{Classification, RequestEnd, classify_failure, classify_handler_failure, connect_error_kind};
 use crate::probe::verify_http;
 use crate::request_result::RequestResult;
 use crate::sign::Keys;
-use crate::transmit::{OnStaleConnection, Transmitter, retire};
+use crate::transmit::{Encode, Transmitter, retire};
 
 /// The maximum time that an event waits its turn for a request slot, while `max_in_flight` requests are in progress.
 ///
@@ -177,26 +177,24 @@ impl WebhookPublisher {
     }
 
     fn ensure_open(&self) -> Result<(), PublishError> {
-        self.transmitter_if_open().map(drop)
+        if self.transmitter.lock().is_some() { Ok(()) } else { Err(closed()) }
     }
 
     /// Returns the OAuth token, if OAuth is configured.
     async fn oauth_token(&self) -> Result<Option<Arc<Token>>, PublishError> {
         let Some(tokens) = &self.tokens else { return Ok(None) };
         self.ensure_open()?;
-        tokens.get().await.map(Some)
+        Box::pin(tokens.get()).await.map(Some)
     }
 
-    /// Sends each event in a request of its own, concurrently.
-    async fn send_singly(&self, events: &[Envelope], call: &PublishCall) -> PublishReport {
-        let mut sends = Vec::with_capacity(events.len());
-        for (index, event) in events.iter().enumerate() {
-            let send = async move {
-                self.ensure_open()?;
-                self.send(encode(event, &self.encoding)?, &[event], call).await?.outcome
-            };
-            sends.push(async move { (index, send.await) });
-        }
+    /// Sends the event in a request of its own.
+    async fn send_alone(&self, event: &Envelope, call: &PublishCall) -> Outcome {
+        self.ensure_open()?;
+        self.send(&|| encode(event, &self.encoding), &[event], call).await?.outcome
+    }
+
+    async fn send_concurrently(&self, events: &[Envelope], call: &PublishCall) -> PublishReport {
+        let sends = (0..events.len()).map(|index| async move { (index, self.send_alone(&events[index], call).await) });
 
         let mut report = PublishReport::unfilled(events.len());
         let mut outcomes = stream::iter(sends).buffer_unordered(self.config.max_in_flight);
@@ -215,7 +213,7 @@ impl WebhookPublisher {
             let Some((outgoing, events)) = batch.next_request(&sizes.lock()) else { break };
 
             let started = Instant::now();
-            let (end, outcome) = match self.send(outgoing, &events, call).await {
+            let (end, outcome) = match self.send(&|| Ok(outgoing.clone()), &events, call).await {
                 Ok(Exchange { end, outcome }) => (end, outcome),
                 Err(error) => (RequestEnd::NotConnected, Err(error)),
             };
@@ -232,10 +230,11 @@ impl WebhookPublisher {
     /// Sends one request, which carries these events of one URL. Fails if the request may not start.
     async fn send(
         &self,
-        outgoing: Outgoing,
+        encode: &Encode<'_>,
         events: &[&Envelope],
         call: &PublishCall,
     ) -> Result<Exchange, PublishError> {
+        let outgoing = encode()?;
         let _slot = self.acquire_slot(call.start_by).await?;
 
         // During the wait for a slot, the publisher may have been closed or a connection may have failed.
@@ -248,8 +247,8 @@ impl WebhookPublisher {
 
         let size =
             RequestSize { events: events.len(), body: outgoing.body.len(), headers: header_bytes(&outgoing.headers) };
-        let mut result =
-            transmitter.post(outgoing, self.keys.as_ref(), call.token.as_deref(), call.on_stale_connection).await;
+        let resend = call.resends_if_stale.then_some(encode);
+        let mut result = transmitter.post(outgoing, resend, self.keys.as_ref(), call.token.as_deref()).await;
 
         let end = result.end;
         let connection = result.connection.take();
@@ -382,9 +381,11 @@ impl Publisher for WebhookPublisher {
         };
         let call = PublishCall::new(events, start_by, token);
 
-        match &self.batch_sizes {
-            Some(sizes) => self.send_batches(events, &call, sizes).await,
-            None => self.send_singly(events, &call).await,
+        // The relay makes a call for each event. The other futures are boxed, so that they do not enlarge that call's.
+        match (&self.batch_sizes, events) {
+            (None, [event]) => PublishReport::from_iter([self.send_alone(event, &call).await]),
+            (None, _) => Box::pin(self.send_concurrently(events, &call)).await,
+            (Some(sizes), _) => Box::pin(self.send_batches(events, &call, sizes)).await,
         }
     }
 
@@ -467,7 +468,8 @@ impl RequestSize {
 struct PublishCall {
     /// The latest time at which a request may start.
     start_by: Instant,
-    on_stale_connection: OnStaleConnection,
+    /// Whether a request that fails on a stale connection is sent again at once, instead of being left to the relay.
+    resends_if_stale: bool,
     token: Option<Arc<Token>>,
     /// The call's first connection error. Its later events fail with it, instead of each waiting for a timeout.
     connect_error: Mutex<Option<PublishError>>,
@@ -477,9 +479,9 @@ impl PublishCall {
     fn new(events: &[Envelope], start_by: Instant, token: Option<Arc<Token>>) -> Self {
         // The relay sends an event alone to find out whether it is at fault, and may then count a failure as one of the
         // event's attempts. A keep-alive connection that the endpoint has just closed must not cause such a failure.
-        let on_stale_connection = if events.len() == 1 { OnStaleConnection::Resend } else { OnStaleConnection::Fail };
+        let resends_if_stale = events.len() == 1;
 
-        Self { start_by, on_stale_connection, token, connect_error: Mutex::default() }
+        Self { start_by, resends_if_stale, token, connect_error: Mutex::default() }
     }
 
     fn connect_error(&self) -> Option<PublishError> {

@@ -18,6 +18,7 @@ use hyper::http::Extensions;
 use hyper::{HeaderMap, Method, Request, Response, StatusCode, Uri};
 use hyper_util::client::legacy::connect::{CaptureConnection, Connect, capture_connection};
 use hyper_util::client::legacy::{Client, ResponseFuture};
+use outbox_core::PublishError;
 use tokio::time::{Instant, sleep, timeout};
 
 use crate::auth::Token;
@@ -59,14 +60,8 @@ pub(crate) struct Transmitter {
 /// An HTTP client as a function, which hides the type of its connector.
 type ErasedClient = dyn Fn(Request<Full<Bytes>>) -> ResponseFuture + Send + Sync;
 
-/// What to do if a request fails on a stale connection.
-#[derive(Clone, Copy, PartialEq, Eq)]
-pub(crate) enum OnStaleConnection {
-    /// Send the request again at once.
-    Resend,
-    /// Report the failure, and leave the retry to the relay.
-    Fail,
-}
+/// Encodes a request. A resend is rare, so encoding again costs less than keeping a copy of each request.
+pub(crate) type Encode<'a> = dyn Fn() -> Result<Outgoing, PublishError> + Sync + 'a;
 
 impl Transmitter {
     pub(crate) fn new<C>(
@@ -82,25 +77,24 @@ impl Transmitter {
         Self { client, connect_timeout, request_timeout, secrets: secrets.into() }
     }
 
-    /// Signs and posts one request.
+    /// Signs and posts one request. If it fails on a stale connection, any `resend` gives it again.
     pub(crate) async fn post(
         &self,
-        outgoing: Outgoing,
+        mut outgoing: Outgoing,
+        resend: Option<&Encode<'_>>,
         keys: Option<&Keys>,
         token: Option<&Token>,
-        on_stale_connection: OnStaleConnection,
     ) -> RequestResult {
-        let request = match signed_request(outgoing, keys, token) {
-            Ok(request) => request,
-            Err(error) => return RequestResult::nothing_sent(error),
-        };
-
         let started = Instant::now();
         loop {
-            let mut request = request.clone();
+            let mut request = match signed_request(outgoing, keys, token) {
+                Ok(request) => request,
+                Err(error) => return RequestResult::nothing_sent(error),
+            };
+
             // This handle reveals the connection that the client chooses for the request.
             let connection = capture_connection(&mut request);
-            let sent = self.send(request, connection.clone()).await;
+            let sent = self.await_response((self.client)(request), connection.clone()).await;
             let was_reused = swap_used_flag(&connection);
 
             let failure = match sent {
@@ -114,21 +108,23 @@ impl Transmitter {
 
             // The loop ends: each repetition discards one stale connection, and a newly opened one is never stale.
             let was_stale = was_reused && failure.was_closed() && started.elapsed() < STALE_CONNECTION_WINDOW;
-            let should_resend = was_stale && on_stale_connection == OnStaleConnection::Resend;
-            if !should_resend {
+            if was_stale
+                && let Some(encode) = resend
+                && let Ok(copy) = encode()
+            {
+                outgoing = copy;
+            } else {
                 return failure;
             }
         }
     }
 
-    /// Sends a request and waits for the response headers. Without a response, the error is the request's final result.
-    async fn send(
+    /// Waits for the response headers. Without a response, the error is the request's final result.
+    async fn await_response(
         &self,
-        request: Request<Full<Bytes>>,
+        mut response: ResponseFuture,
         mut connection: CaptureConnection,
     ) -> Result<Response<Incoming>, RequestResult> {
-        let mut response = (self.client)(request);
-
         // Wait for a connection first, because the request timeout starts only once the client has one. The client
         // connects only while `response` is polled, and that future may also finish first.
         let connect_limit = self.connect_timeout + CONNECT_MARGIN;

@@ -14,7 +14,8 @@ use bytes::Bytes;
 use hyper::header::{ACCEPT, AUTHORIZATION, CONTENT_TYPE, HeaderName, HeaderValue, USER_AGENT};
 use hyper::{HeaderMap, Uri};
 use outbox_core::wire::{
-    Format, Message, RENAMED_PREFIX, encode_ascii_header, is_plain_in_http, original_name, percent_encode, rename,
+    Format, Message, PLAIN_HEADERS, RENAMED_PREFIX, encode_ascii_header, is_plain_in_http, original_name,
+    percent_encode, rename,
 };
 use outbox_core::{Envelope, ErrorKind, PublishError};
 
@@ -312,6 +313,11 @@ pub(crate) fn header_bytes(headers: &HeaderMap) -> usize {
 }
 
 fn header_name(name: &str) -> Result<HeaderName, PublishError> {
+    // A name that is a constant needs no allocation.
+    if let Some(constant) = PLAIN_HEADERS.iter().find(|constant| **constant == name) {
+        return Ok(HeaderName::from_static(constant));
+    }
+
     HeaderName::from_bytes(name.as_bytes()).map_err(|error| {
         let shown: String = name.chars().take(MAX_QUOTED_NAME_CHARS).collect();
         rejected(format!("the header name {shown:?} of {} bytes is not valid in HTTP", name.len())).with_source(error)

@@ -36,6 +36,8 @@ pub(crate) struct Endpoint {
     authority: Authority,
     path: Vec<Part>,
     query: String,
+    /// The URL of every event, if the path has no placeholders.
+    static_uri: Option<Uri>,
 }
 
 impl Endpoint {
@@ -66,8 +68,9 @@ impl Endpoint {
         }
         let path = parse_path(if path.is_empty() { "/" } else { path })?;
 
-        let endpoint = Self { scheme, authority, path, query: query.to_owned() };
+        let mut endpoint = Self { scheme, authority, path, query: query.to_owned(), static_uri: None };
         endpoint.check_path_and_query()?;
+        endpoint.static_uri = endpoint.uri_with(|_| Err(String::new())).ok();
         Ok(endpoint)
     }
 
@@ -142,7 +145,15 @@ impl Endpoint {
     /// # Errors
     /// Fails if a placeholder cannot be rendered, or if the path is too long, invalid or contains a dot segment.
     pub(crate) fn uri(&self, event: &Envelope) -> Result<Uri, String> {
-        let path_and_query = self.path_and_query(|placeholder| placeholder.render_percent_encoded(event))?;
+        match &self.static_uri {
+            Some(uri) => Ok(uri.clone()),
+            None => self.uri_with(|placeholder| placeholder.render_percent_encoded(event)),
+        }
+    }
+
+    /// Returns the URL, with each placeholder replaced by `expand`.
+    fn uri_with(&self, expand: impl Fn(&Placeholder) -> Result<String, String>) -> Result<Uri, String> {
+        let path_and_query = self.path_and_query(expand)?;
 
         if path_and_query.len() > MAX_PATH_BYTES {
             return Err(format!("its path has {} bytes, {MAX_PATH_BYTES} are allowed", path_and_query.len()));
