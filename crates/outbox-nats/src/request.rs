@@ -45,7 +45,7 @@ pub(crate) async fn echo(session: &Session, deadline: Instant) -> Result<Option<
     let inbox = session.reply_subject(&recipient);
     // If publishing to the inbox is denied, the server sends an error that names the inbox subject instead of a reply.
     // Register a second waiter under that subject to receive the error.
-    let mut denial = session.register(&inbox, Expected::Raw);
+    let mut denial = session.register(inbox.as_str(), Expected::Raw);
 
     match timeout_at(deadline, session.send_request(&inbox, Bytes::new(), &denial)).await {
         Ok(Ok(())) => {}

@@ -186,11 +186,12 @@ impl Transmitter {
         };
 
         let ack_by = Instant::now() + self.config.confirm_timeout;
-        let mut waiter = session.register(&message.subject, Expected::Ack);
+        let mut waiter = session.register(message.subject.clone(), Expected::Ack);
 
         loop {
             // Sending takes the headers. The subject and the sizes remain, for error messages.
-            match timeout_at(ack_by, session.send(&mut message, &waiter)).await {
+            // The box keeps this future small during its long wait for the reply.
+            match Box::pin(timeout_at(ack_by, session.send(&mut message, &waiter))).await {
                 Ok(Ok(())) => {}
                 Ok(Err(fault)) => return self.fail(fault, &message, session),
                 Err(_elapsed) => return self.fail(Fault::WriteBlocked, &message, session),
@@ -236,7 +237,7 @@ impl Transmitter {
     /// A subject with a core NATS subscriber but no stream is never acknowledged, which looks like a lost
     /// acknowledgement. Its events are not at fault and must wait until a stream is created.
     async fn report_timeouts(&self, session: &Session, timed_out: Vec<(usize, Message)>, report: &mut PublishReport) {
-        let subjects = timed_out.iter().map(|(_, message)| message.subject.clone()).collect();
+        let subjects = timed_out.iter().map(|(_, message)| message.subject.to_string()).collect();
         let diagnoses = self.diagnose_subjects(session, subjects).await;
 
         // Subjects beyond `MAX_STREAM_LOOKUPS` were not looked up. If a lookup found an unresponsive stream on a
@@ -245,7 +246,7 @@ impl Transmitter {
             diagnoses.values().find(|diagnosis| matches!(diagnosis, TimeoutDiagnosis::StreamUnresponsive { .. }));
 
         for (index, message) in timed_out {
-            let diagnosis = diagnoses.get(&message.subject).or(fallback);
+            let diagnosis = diagnoses.get(message.subject.as_str()).or(fallback);
             report.set(index, Err(self.error_context(&message, session).timed_out(diagnosis)));
         }
     }

@@ -5,6 +5,8 @@
 //! - `<inbox>.<token>` for a standalone message or a request.
 //! - `<inbox>.<token>-<inbox ID>.<flow>.<gap mode>.<position>.<operation>.$FI` for a message of a batch.
 
+use core::fmt::NumBuffer;
+
 use crate::batch;
 
 /// The random prefix of one session's reply subjects.
@@ -27,7 +29,8 @@ impl Inbox {
     }
 
     pub(super) fn reply_subject(&self, token: u64) -> String {
-        format!("{}.{token}", self.0)
+        // `format!` would grow the string twice.
+        [&self.0, ".", token.format_into(&mut NumBuffer::new())].concat()
     }
 
     pub(super) fn batch_reply_subject(&self, token: u64, position: usize, batch_len: usize) -> String {

@@ -8,11 +8,12 @@
 //! This module also records which streams have acknowledged messages. A clustered stream can elect a new leader, and
 //! the task that watches for such elections ignores those of all other streams.
 
-use std::collections::{HashMap, HashSet};
 use std::sync::Arc;
 use std::time::Duration;
 
+use async_nats::Subject;
 use bytes::Bytes;
+use foldhash::{HashMap, HashSet};
 use parking_lot::Mutex;
 use tokio::sync::{Notify, oneshot};
 use tokio::time::{Instant, timeout_at};
@@ -51,13 +52,13 @@ struct State {
 
 impl PendingReplies {
     /// Registers an expected reply. Call this before sending the message.
-    pub(crate) fn register(self: &Arc<Self>, subject: &str, expects: Expected) -> Waiter {
+    pub(crate) fn register(self: &Arc<Self>, subject: impl Into<Subject>, expects: Expected) -> Waiter {
         let (sender, receiver) = oneshot::channel();
 
         let mut state = self.state.lock();
         let token = state.next_token;
         state.next_token += 1;
-        state.entries.insert(token, Entry { subject: subject.to_owned(), expects, sender });
+        state.entries.insert(token, Entry { subject: subject.into(), expects, sender });
         Waiter { pending: Arc::clone(self), token, receiver, client_events_before: state.client_events }
     }
 
@@ -158,7 +159,7 @@ impl PendingReplies {
     pub(crate) fn on_publish_denied(&self, subject: &str, server_error: &str) -> bool {
         let mut state = self.state.lock();
         let mut was_awaited = false;
-        for (_, entry) in state.entries.extract_if(|_, entry| entry.subject == subject) {
+        for (_, entry) in state.entries.extract_if(|_, entry| entry.subject.as_str() == subject) {
             entry.resolve(Reply::PublishDenied(server_error.to_owned()));
             was_awaited = true;
         }
@@ -226,7 +227,7 @@ impl Expected {
 #[derive(Debug)]
 struct Entry {
     /// The subject on which the message was published.
-    subject: String,
+    subject: Subject,
     expects: Expected,
     sender: oneshot::Sender<Reply>,
 }

@@ -12,7 +12,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
 
 use async_nats::connection::State;
-use async_nats::{Client, PublishErrorKind, Subscriber};
+use async_nats::{Client, PublishErrorKind, Subject, Subscriber};
 use bytes::Bytes;
 use futures_util::stream::{Select, StreamExt, select};
 use tokio::task::JoinHandle;
@@ -163,7 +163,7 @@ impl Session {
     }
 
     /// Registers a waiter for the reply to a message that is about to be sent on `subject`.
-    pub(crate) fn register(&self, subject: &str, expects: Expected) -> Waiter {
+    pub(crate) fn register(&self, subject: impl Into<Subject>, expects: Expected) -> Waiter {
         self.monitor.pending.register(subject, expects)
     }
 

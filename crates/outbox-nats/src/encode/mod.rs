@@ -2,6 +2,7 @@
 
 use std::borrow::Cow;
 
+use async_nats::Subject;
 use async_nats::header::{HeaderMap, HeaderName, HeaderValue};
 use bytes::Bytes;
 use outbox_core::wire::{
@@ -83,7 +84,12 @@ impl Encoder {
             )));
         }
 
-        Ok(Message { subject, headers: headers.map, header_bytes: headers.encoded_len, body: rendered.body })
+        Ok(Message {
+            subject: subject.into(),
+            headers: headers.map,
+            header_bytes: headers.encoded_len,
+            body: rendered.body,
+        })
     }
 
     fn subject(&self, event: &Envelope) -> Result<String, PublishError> {
@@ -136,7 +142,7 @@ impl Encoder {
 /// A message ready to be sent.
 #[derive(Debug, Clone, PartialEq)]
 pub(crate) struct Message {
-    pub(crate) subject: String,
+    pub(crate) subject: Subject,
     pub(crate) headers: HeaderMap,
     /// The encoded size of the headers.
     pub(crate) header_bytes: usize,

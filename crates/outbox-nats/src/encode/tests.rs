@@ -55,7 +55,7 @@ fn formats_match_golden_files() {
             // NATS does not allow `:` in header names. A separate test covers their encoding.
             event.headers.retain(|name, _| !name.contains(':'));
             let message = encoder.encode(&event).unwrap();
-            let mut parts = vec![("(subject)".to_owned(), message.subject.clone())];
+            let mut parts = vec![("(subject)".to_owned(), message.subject.to_string())];
             parts.extend(headers(&message));
             text += &golden::section(title, &parts, &message.body);
         }
@@ -153,7 +153,7 @@ fn event_data_cannot_select_a_reserved_subject() {
     let subject = |template: &str, aggregate_type: &str| {
         let mut event = event();
         event.aggregate_type = aggregate_type.to_owned();
-        encoder(NatsConfig::default().with_topic(template)).encode(&event).map(|message| message.subject)
+        encoder(NatsConfig::default().with_topic(template)).encode(&event).map(|message| message.subject.to_string())
     };
     let report = |template: &str, aggregate_type: &str| subject(template, aggregate_type).unwrap_err().report();
     let text = "event data gives the subject `$JS.placed` a prefix reserved for the server";

@@ -10,10 +10,10 @@
 //! That inference holds for one leader only. A batch therefore counts only if no election is announced from the start
 //! of the previous call until the batch's acknowledgement. A new leader announces itself before it accepts messages.
 
-use std::collections::HashMap;
 use std::hash::{BuildHasher as _, RandomState};
 use std::time::{Duration, Instant};
 
+use foldhash::HashMap;
 use outbox_core::Envelope;
 use parking_lot::Mutex;
 
