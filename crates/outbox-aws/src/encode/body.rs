@@ -6,13 +6,13 @@ use base64::engine::general_purpose::STANDARD;
 /// Encodes `bytes` as text if possible, and as base64 otherwise.
 pub(crate) fn body(bytes: &[u8], content: Content) -> Body {
     if let Ok(text) = str::from_utf8(bytes) {
-        if text.chars().all(is_valid_xml_char) {
+        if is_valid_xml(text) {
             return Body::Text(text.to_owned());
         }
 
         if content == Content::Json {
             let escaped = escape_json(text);
-            if escaped.chars().all(is_valid_xml_char) {
+            if is_valid_xml(&escaped) {
                 return Body::Text(escaped);
             }
         }
@@ -53,6 +53,14 @@ pub(crate) const fn is_valid_xml_char(c: char) -> bool {
     matches!(c, '\t' | '\n' | '\r' | ' '..='\u{d7ff}' | '\u{e000}'..='\u{fffd}' | '\u{10000}'..='\u{10ffff}')
 }
 
+/// Whether SQS accepts all characters of the text.
+fn is_valid_xml(text: &str) -> bool {
+    // Without an early exit, the compiler tests many bytes at once.
+    let is_forbidden_control = |byte: u8| byte < b' ' && byte != b'\t' && byte != b'\n' && byte != b'\r';
+    let has_forbidden_control = text.bytes().fold(false, |found, byte| found | is_forbidden_control(byte));
+    !has_forbidden_control && !text.contains('\u{fffe}') && !text.contains('\u{ffff}')
+}
+
 /// Escapes U+FFFE and U+FFFF, which JSON allows unescaped but XML forbids. In valid JSON they occur only inside strings
 /// and never directly after an escaping backslash, so the value is unchanged.
 pub(crate) fn escape_json(text: &str) -> String {
@@ -62,6 +70,13 @@ pub(crate) fn escape_json(text: &str) -> String {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn text_is_valid_exactly_if_its_characters_are() {
+        for c in '\0'..='\u{10400}' {
+            assert_eq!(is_valid_xml(&format!("a{c}b")), is_valid_xml_char(c), "{c:?}");
+        }
+    }
 
     #[test]
     fn valid_text_is_kept_and_other_content_is_escaped_or_base64_encoded() {
