@@ -186,7 +186,7 @@ impl fmt::Debug for Parts {
     }
 }
 
-/// The settings that each request uses instead of its client's, even if the application has supplied that client.
+/// The settings that replace a client's own, even if the application has supplied that client.
 #[derive(Debug, Clone)]
 pub struct Overrides {
     /// SDK retries are disabled. After a lost response, they would create duplicates that the relay cannot count and

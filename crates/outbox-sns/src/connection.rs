@@ -1,7 +1,7 @@
 //! Builds the SNS client and disables its retries.
 
 use aws_sdk_sns::Client;
-use aws_sdk_sns::config::{BehaviorVersion, Builder, Config, Region, SharedCredentialsProvider};
+use aws_sdk_sns::config::{BehaviorVersion, Config, Region, SharedCredentialsProvider};
 use aws_sdk_sns::operation::get_topic_attributes::GetTopicAttributesError;
 use aws_sdk_sns::operation::publish_batch::PublishBatchError;
 use outbox_aws::connection::Overrides;
@@ -31,8 +31,8 @@ pub(crate) fn checked_client(
     Ok(Client::from_conf(settings.build()))
 }
 
-/// Returns the [`Overrides`] in the form that an SNS request takes.
-pub(crate) fn request_overrides(config: &SnsConfig) -> Builder {
-    let overrides = Overrides::new(config.connect_timeout);
-    Config::builder().retry_config(overrides.retries).timeout_config(overrides.timeouts)
+/// Returns a client like this one, with the [`Overrides`].
+pub(crate) fn with_overrides(client: &Client, config: &SnsConfig) -> Client {
+    let Overrides { retries, timeouts } = Overrides::new(config.connect_timeout);
+    Client::from_conf(client.config().to_builder().retry_config(retries).timeout_config(timeouts).build())
 }

@@ -4,14 +4,12 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
 
 use aws_sdk_sns::Client;
-use aws_sdk_sns::config::Builder;
 use aws_sdk_sns::error::ProvideErrorMetadata as _;
 use aws_sdk_sns::operation::get_topic_attributes::GetTopicAttributesOutput;
 use outbox_core::unstable::{Presence, Receivers, unroutable};
 use outbox_core::{ErrorKind, OnUnroutable, Outcome, PublishError, Receipt};
 
 use crate::config::{DEFAULT_MAX_MESSAGE_BYTES, SnsConfig};
-use crate::connection::request_overrides;
 use crate::error::SNS;
 use crate::topic::Topics;
 
@@ -20,7 +18,6 @@ const REMEDY: &str = "subscribe to it";
 /// Checks the topic with `GetTopicAttributes`.
 pub(crate) struct Probe {
     client: Client,
-    overrides: Builder,
     request_timeout: Duration,
     on_unroutable: OnUnroutable,
     pub(crate) receivers: Receivers,
@@ -32,7 +29,6 @@ impl Probe {
     pub(crate) fn new(client: Client, config: &SnsConfig) -> Self {
         Self {
             client,
-            overrides: request_overrides(config),
             request_timeout: config.request_timeout,
             on_unroutable: config.on_unroutable,
             receivers: Receivers::default(),
@@ -104,7 +100,7 @@ impl Probe {
         let mut token = None;
         loop {
             let request = self.client.list_subscriptions_by_topic().topic_arn(arn).set_next_token(token);
-            let sent = Box::pin(request.customize().config_override(self.overrides.clone()).send());
+            let sent = Box::pin(request.send());
             let limit = deadline.saturating_duration_since(Instant::now());
             let Ok(page) = SNS.check(sent, limit, "the subscriptions are not available").await else { return false };
 
@@ -128,7 +124,7 @@ impl Probe {
         limit: Duration,
     ) -> Result<Option<GetTopicAttributesOutput>, PublishError> {
         let request = self.client.get_topic_attributes().topic_arn(arn);
-        let sent = Box::pin(request.customize().config_override(self.overrides.clone()).send());
+        let sent = Box::pin(request.send());
 
         let attributes = async move {
             match sent.await {

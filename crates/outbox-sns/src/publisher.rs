@@ -64,7 +64,7 @@ impl SnsPublisher {
     /// Returns all validation errors, each naming its field.
     pub fn from_client(client: Client, options: SnsConfig) -> Result<Self, Errors<ConfigError>> {
         let topics = options.parse_publish_settings()?;
-        Ok(Self::new(client, options, topics))
+        Ok(Self::new(&client, options, topics))
     }
 
     fn with_credentials(
@@ -80,12 +80,13 @@ impl SnsPublisher {
         };
         let client = connection::checked_client(&config, credentials, errors)?;
 
-        Ok(Self::new(client, config, topics?))
+        Ok(Self::new(&client, config, topics?))
     }
 
-    fn new(client: Client, config: SnsConfig, topics: Topics) -> Self {
+    fn new(client: &Client, config: SnsConfig, topics: Topics) -> Self {
+        let client = connection::with_overrides(client, &config);
         let probe = Arc::new(Probe::new(client.clone(), &config));
-        let transmitter = Transmitter::new(client, &config, Arc::clone(&probe));
+        let transmitter = Transmitter::new(client, Arc::clone(&probe));
         let sender = Sender::new(SNS, config.limits());
         Self { config, topics, transmitter, probe, sender }
     }

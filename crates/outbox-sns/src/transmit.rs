@@ -4,15 +4,12 @@ use std::sync::Arc;
 
 use async_trait::async_trait;
 use aws_sdk_sns::Client;
-use aws_sdk_sns::config::Builder;
 use aws_sdk_sns::error::BuildError;
 use aws_sdk_sns::types::{MessageAttributeValue, PublishBatchRequestEntry};
 use outbox_aws::batch::build_entries;
 use outbox_aws::encode::{Message, STRING};
 use outbox_aws::sender::{Reply, Transmit};
 
-use crate::config::SnsConfig;
-use crate::connection::request_overrides;
 use crate::error::SNS;
 use crate::probe::Probe;
 use crate::response::outcomes;
@@ -20,13 +17,12 @@ use crate::response::outcomes;
 /// Sends batches to topics.
 pub(crate) struct Transmitter {
     client: Client,
-    overrides: Builder,
     probe: Arc<Probe>,
 }
 
 impl Transmitter {
-    pub(crate) fn new(client: Client, config: &SnsConfig, probe: Arc<Probe>) -> Self {
-        Self { client, overrides: request_overrides(config), probe }
+    pub(crate) const fn new(client: Client, probe: Arc<Probe>) -> Self {
+        Self { client, probe }
     }
 }
 
@@ -44,7 +40,7 @@ impl Transmit for Transmitter {
         };
 
         let request = self.client.publish_batch().topic_arn(target).set_publish_batch_request_entries(Some(entries));
-        match Box::pin(request.customize().config_override(self.overrides.clone()).send()).await {
+        match Box::pin(request.send()).await {
             Ok(response) => {
                 let sent = outcomes(messages.len(), &response).into_iter();
                 Reply::PerEntry(sent.map(|outcome| outcome.map(|_| receipt.clone())).collect())

@@ -1,7 +1,7 @@
 //! Builds the SQS client and disables its retries.
 
 use aws_sdk_sqs::Client;
-use aws_sdk_sqs::config::{BehaviorVersion, Builder, Config, Region, SharedCredentialsProvider};
+use aws_sdk_sqs::config::{BehaviorVersion, Config, Region, SharedCredentialsProvider};
 use aws_sdk_sqs::operation::get_queue_attributes::GetQueueAttributesError;
 use aws_sdk_sqs::operation::receive_message::ReceiveMessageError;
 use aws_sdk_sqs::operation::send_message_batch::SendMessageBatchError;
@@ -34,8 +34,8 @@ pub(crate) fn checked_client(
     Ok(Client::from_conf(settings.build()))
 }
 
-/// Returns the [`Overrides`] in the form that an SQS request takes.
-pub(crate) fn request_overrides(config: &SqsConfig) -> Builder {
-    let overrides = Overrides::new(config.connect_timeout);
-    Config::builder().retry_config(overrides.retries).timeout_config(overrides.timeouts)
+/// Returns a client like this one, with the [`Overrides`].
+pub(crate) fn with_overrides(client: &Client, config: &SqsConfig) -> Client {
+    let Overrides { retries, timeouts } = Overrides::new(config.connect_timeout);
+    Client::from_conf(client.config().to_builder().retry_config(retries).timeout_config(timeouts).build())
 }

@@ -3,27 +3,24 @@
 use std::sync::atomic::{AtomicBool, Ordering};
 
 use aws_sdk_sqs::Client;
-use aws_sdk_sqs::config::Builder;
 use aws_sdk_sqs::operation::get_queue_attributes::{GetQueueAttributesError, GetQueueAttributesOutput};
 use aws_sdk_sqs::types::QueueAttributeName;
 use outbox_aws::credentials::reload_if_refused;
 use outbox_core::PublishError;
 
 use crate::config::SqsConfig;
-use crate::connection::request_overrides;
 use crate::error::SQS;
 
 /// Checks the queue with `GetQueueAttributes`.
 pub(crate) struct Probe {
     client: Client,
-    overrides: Builder,
     /// Whether the warning about the queue's lower size limit has been logged.
     warned: AtomicBool,
 }
 
 impl Probe {
-    pub(crate) fn new(client: Client, config: &SqsConfig) -> Self {
-        Self { client, overrides: request_overrides(config), warned: AtomicBool::new(false) }
+    pub(crate) const fn new(client: Client) -> Self {
+        Self { client, warned: AtomicBool::new(false) }
     }
 
     /// Checks that the queue exists and is accessible.
@@ -36,7 +33,7 @@ impl Probe {
 
         // The relay publishes nothing while this check fails, so no other request would reload the credentials.
         let request = request.customize().interceptor(reload_if_refused::<GetQueueAttributesError>());
-        let sent = Box::pin(request.config_override(self.overrides.clone()).send());
+        let sent = Box::pin(request.send());
         let response = SQS.check(sent, config.request_timeout, "the queue could not be checked").await?;
 
         if let Some(limit) = size_limit(&response) {

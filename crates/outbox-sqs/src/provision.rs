@@ -13,7 +13,6 @@ use outbox_core::{BrokerObject, ErrorKind, ObjectState, Provision, ProvisionErro
 use tokio::time::timeout;
 
 use crate::config::SqsConfig;
-use crate::connection::request_overrides;
 use crate::error::SQS;
 
 /// An ordinary outage of a consumer can outlast a shorter retention.
@@ -56,7 +55,7 @@ pub(crate) async fn provision(
 /// Returns the queue's attributes, or `None` if it does not exist.
 async fn find(client: &Client, config: &SqsConfig) -> Result<Option<Attributes>, ProvisionError> {
     let request = client.get_queue_attributes().queue_url(&config.queue_url).attribute_names(Attribute::All);
-    let sent = Box::pin(request.customize().config_override(request_overrides(config)).send());
+    let sent = Box::pin(request.send());
 
     let context = format!("cannot look up queue `{}`", config.queue_name());
     match with_timeout(sent, config.request_timeout, &context).await? {
@@ -75,7 +74,7 @@ async fn create(client: &Client, config: &SqsConfig) -> Result<(), ProvisionErro
     if config.is_fifo() {
         request = request.attributes(Attribute::FifoQueue, "true");
     }
-    let sent = Box::pin(request.customize().config_override(request_overrides(config)).send());
+    let sent = Box::pin(request.send());
 
     let context = format!("cannot create queue `{name}`");
     let response = with_timeout(sent, config.request_timeout, &context).await?;

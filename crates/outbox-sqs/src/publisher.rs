@@ -66,7 +66,7 @@ impl SqsPublisher {
         if !errors.is_empty() {
             return Err(errors.into());
         }
-        Ok(Self::new(client, options))
+        Ok(Self::new(&client, options))
     }
 
     fn with_credentials(
@@ -74,12 +74,13 @@ impl SqsPublisher {
         credentials: Option<SharedCredentialsProvider>,
     ) -> Result<Self, Errors<ConfigError>> {
         let client = connection::checked_client(&config, credentials, config.validate_publish_settings())?;
-        Ok(Self::new(client, config))
+        Ok(Self::new(&client, config))
     }
 
-    fn new(client: Client, config: SqsConfig) -> Self {
-        let probe = Probe::new(client.clone(), &config);
-        let transmitter = Transmitter::new(client.clone(), &config);
+    fn new(client: &Client, config: SqsConfig) -> Self {
+        let client = connection::with_overrides(client, &config);
+        let probe = Probe::new(client.clone());
+        let transmitter = Transmitter::new(client.clone());
         let sender = Sender::new(SQS, config.limits());
         Self { config, client, transmitter, probe, sender }
     }

@@ -2,27 +2,23 @@
 
 use async_trait::async_trait;
 use aws_sdk_sqs::Client;
-use aws_sdk_sqs::config::Builder;
 use aws_sdk_sqs::error::BuildError;
 use aws_sdk_sqs::types::{MessageAttributeValue, SendMessageBatchRequestEntry};
 use outbox_aws::batch::build_entries;
 use outbox_aws::encode::{Message, STRING};
 use outbox_aws::sender::{Reply, Transmit};
 
-use crate::config::SqsConfig;
-use crate::connection::request_overrides;
 use crate::error::SQS;
 use crate::response::outcomes;
 
 /// Sends batches to a queue.
 pub(crate) struct Transmitter {
     client: Client,
-    overrides: Builder,
 }
 
 impl Transmitter {
-    pub(crate) fn new(client: Client, config: &SqsConfig) -> Self {
-        Self { client, overrides: request_overrides(config) }
+    pub(crate) const fn new(client: Client) -> Self {
+        Self { client }
     }
 }
 
@@ -35,7 +31,7 @@ impl Transmit for Transmitter {
         };
 
         let request = self.client.send_message_batch().queue_url(target).set_entries(Some(entries));
-        match Box::pin(request.customize().config_override(self.overrides.clone()).send()).await {
+        match Box::pin(request.send()).await {
             Ok(response) => Reply::PerEntry(outcomes(messages.len(), &response)),
             Err(error) => Reply::failed(&SQS, error),
         }

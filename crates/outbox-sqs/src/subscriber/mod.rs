@@ -16,7 +16,7 @@ use std::{fmt, mem};
 use async_trait::async_trait;
 use aws_sdk_sqs::Client;
 use aws_sdk_sqs::config::http::HttpResponse;
-use aws_sdk_sqs::config::{Builder, ProvideCredentials, SharedCredentialsProvider};
+use aws_sdk_sqs::config::{ProvideCredentials, SharedCredentialsProvider};
 use aws_sdk_sqs::error::{BuildError, ProvideErrorMetadata, SdkError};
 use aws_sdk_sqs::types::{
     BatchResultErrorEntry, ChangeMessageVisibilityBatchRequestEntry, DeleteMessageBatchRequestEntry, Message,
@@ -70,8 +70,6 @@ const WAIT_SECONDS: u8 = 1;
 pub struct SqsSubscriber {
     config: SqsSubscriberConfig,
     client: Client,
-    /// The settings that every request applies on top of the client's: no SDK retries, and the connect timeout.
-    overrides: Builder,
     /// The receipt handles of the last batch, until it is acknowledged.
     receipts: Vec<String>,
     /// Whether every delivery must hold the raw message, even if it could be decoded.
@@ -108,7 +106,7 @@ impl SqsSubscriber {
     ) -> Result<Self, Errors<ConfigError>> {
         let subscriber_errors = config.check();
         let client = connection::checked_client(&config.queue, credentials, subscriber_errors)?;
-        Ok(Self::new(client, config))
+        Ok(Self::new(&client, config))
     }
 
     /// Uses an existing client with its own TLS, credentials, proxy or endpoint.
@@ -123,17 +121,12 @@ impl SqsSubscriber {
         if !errors.is_empty() {
             return Err(errors.into());
         }
-        Ok(Self::new(client, config))
+        Ok(Self::new(&client, config))
     }
 
-    fn new(client: Client, config: SqsSubscriberConfig) -> Self {
-        Self {
-            overrides: connection::request_overrides(&config.queue),
-            client,
-            config,
-            receipts: Vec::new(),
-            keeps_originals: false,
-        }
+    fn new(client: &Client, config: SqsSubscriberConfig) -> Self {
+        let client = connection::with_overrides(client, &config.queue);
+        Self { client, config, receipts: Vec::new(), keeps_originals: false }
     }
 
     /// Makes messages visible again at once. In a FIFO queue, that lets other subscribers receive their message groups.
@@ -146,7 +139,7 @@ impl SqsSubscriber {
             .change_message_visibility_batch()
             .queue_url(&self.config.queue.queue_url)
             .set_entries(Some(entries));
-        let sending = Box::pin(request.customize().config_override(self.overrides.clone()).send());
+        let sending = Box::pin(request.send());
         let response = self.await_response(sending, &context).await?;
 
         check_entries(response.failed(), &context)
@@ -207,7 +200,7 @@ impl Subscriber for SqsSubscriber {
             .visibility_timeout(i32::try_from(self.config.visibility_timeout.as_secs()).unwrap_or(i32::MAX))
             .message_system_attribute_names(MessageSystemAttributeName::MessageGroupId)
             .message_attribute_names("All");
-        let sending = Box::pin(request.customize().config_override(self.overrides.clone()).send());
+        let sending = Box::pin(request.send());
         let messages = self.await_response(sending, &context).await?.messages.unwrap_or_default();
 
         let receipts: Option<Vec<String>> = messages.iter().map(|message| message.receipt_handle.clone()).collect();
@@ -228,7 +221,7 @@ impl Subscriber for SqsSubscriber {
 
         let request =
             self.client.delete_message_batch().queue_url(&self.config.queue.queue_url).set_entries(Some(entries));
-        let sending = Box::pin(request.customize().config_override(self.overrides.clone()).send());
+        let sending = Box::pin(request.send());
         let response = self.await_response(sending, &context).await?;
 
         check_entries(response.failed(), &context)
@@ -257,7 +250,7 @@ impl Subscriber for SqsSubscriber {
             .get_queue_attributes()
             .queue_url(&self.config.queue.queue_url)
             .set_attribute_names(Some(counts.to_vec()));
-        let sending = Box::pin(request.customize().config_override(self.overrides.clone()).send());
+        let sending = Box::pin(request.send());
         let attributes = self.await_response(sending, &context).await?.attributes.unwrap_or_default();
 
         // The lag is the waiting messages plus those in flight. The sum is `None` unless both counts are known.
@@ -276,7 +269,7 @@ impl Subscriber for SqsSubscriber {
     }
 
     async fn check_subscription(&mut self) -> Result<(), SubscribeError> {
-        let probe = Probe::new(self.client.clone(), &self.config.queue);
+        let probe = Probe::new(self.client.clone());
         let checked = probe.check(&self.config.queue).await;
         checked.map_err(|error| SubscribeError::new(format!("{}: {}", self.error_context("find"), error.report())))
     }
