@@ -23,20 +23,6 @@
 //! | The stream or topic was recreated | Reads it from the beginning, and reports a possible gap |
 //! | The consumer changed servers | Starts as a new one, and reports a possible gap within 30 s of receiving there |
 //! | The broker's retention, a purge or trimming deleted unread messages | Reports a gap |
-//!
-//! # Skipping messages
-//!
-//! To skip messages on purpose, move the broker's position with its own tools, and acknowledge the gap. If they predate
-//! a database restart, failover or restore, also stop the consumer and run `DELETE FROM consumer_NAME.positions`. Do
-//! the same to make a deleted subscription start afresh.
-//!
-//! # Losses that are not reported
-//!
-//! - Kafka: compaction.
-//! - NATS: limits per subject, a purge of one subject, per-message TTL, deletion of single messages, and interest
-//!   retention with a filter.
-//! - Redis: `XDEL`.
-//! - RabbitMQ and SQS: any, because they have no positions. `provision` reports settings that drop messages.
 
 use outbox_core::StoreError;
 use sqlx::postgres::{PgArguments, PgRow};

@@ -16,16 +16,6 @@
 //! That trigger, `outbox_two_phase_commit`, writes to the empty table `two_phase_commit` whenever a statement inserts
 //! into or deletes from `events`, `scheduled` or the inbox. Its function is `SECURITY DEFINER`, so producers need no
 //! further privilege.
-//!
-//! # Repairs on Citus
-//!
-//! If a Citus coordinator crashed before two-phase commit was set up, compare that moment's changes with their events.
-//! If Citus manages the outbox's tables, replace the outbox:
-//!
-//! 1. Migrate a new `database.schema` on the coordinator, and apply its roles.
-//! 2. Stop the producers, and let the old outbox drain. Redrive its dead letters, and schedule its scheduled events
-//!    again in the new one.
-//! 3. Switch the relays and producers to the new schema.
 
 use sqlx::{Executor as _, FromRow, PgConnection, Row as _};
 

@@ -20,12 +20,6 @@
 //! Each partition has a primary key, because a logical subscriber needs one to apply a deletion. The partitioned table
 //! has none: a dump with `--clean` drops the partitions' keys first, which PostgreSQL refuses for inherited keys.
 //!
-//! # Logical subscribers
-//!
-//! Without `publish_via_partition_root`, a subscription stops at the next new partition. To repair it, first create the
-//! missing partition on the subscriber, with the publisher's bounds and `PRIMARY KEY (id, event_id, published_at)`.
-//! Refresh with `copy_data = true`, and let it catch up. Then change the publication, as `status` describes.
-//!
 //! # Expiry
 //!
 //! Dead letters with `died_at = 'infinity'` never expire. `outbox_retention_age_seconds` should stay below two hours.

@@ -1,14 +1,13 @@
 //! Applies and reverts the outbox schema migrations.
 //!
-//! A new schema is created in one transaction, and an upgrade commits each migration separately. Concurrent runs are
-//! serialized by a lock, also behind a pooler.
+//! A new schema is created in one transaction. An upgrade commits each migration separately, because busy producers let
+//! a transaction lock only one of their tables. Concurrent runs are serialized by a lock, also behind a pooler.
 //!
 //! Versions are recorded in the outbox schema's `_sqlx_migrations` table, in the sqlx format.
 //!
 //! The schema's name is configurable, and several processes may migrate at once through a pooler. The sqlx runner
 //! relies on the session's `search_path` and a session lock, whereas this one limits both to a transaction. Migrations
-//! cannot use `CREATE INDEX CONCURRENTLY`. An upgrade commits each one separately, because busy producers let a
-//! transaction lock only one of their tables.
+//! cannot use `CREATE INDEX CONCURRENTLY`.
 //!
 //! # Failures
 //!
@@ -21,50 +20,6 @@
 //! Citus is an extension that distributes tables over several servers. There, a transaction that writes or handles
 //! events must use two-phase commit, so [`up`] and [`ensure`] also install a trigger that forces it. On plain
 //! PostgreSQL, they do not.
-//!
-//! # Upgrading from before 0.1.6
-//!
-//! `docs/operations/upgrading.md` has the general steps. An event that was replayed before 0.1.4 keeps its later place
-//! in every replay.
-//!
-//! ## Consumers
-//!
-//! - With `without_migrations`, create the tables again.
-//! - From before 0.1.5, clear one possible gap at the first start with `gaps acknowledge`. Read any Debezium snapshot
-//!   in CloudEvents again: only its first row was kept, and that one repeats.
-//! - If 0.1.4 ran for over a week on a later version's tables, run `DELETE FROM consumer_NAME.positions`.
-//! - Upgrade a RabbitMQ consumer of 0.1.2 while its quorum queue is empty.
-//!
-//! ## Cut-overs
-//!
-//! Regenerate a cut-over with its saved mapping in these cases:
-//!
-//! - 0.1.2 or 0.1.3 generated it, and it maps `due_at`.
-//! - 0.1.2 generated it with `--published` or `--delete-rows`, and services update or upsert rows, store large objects,
-//!   or need wider columns. `--forward-at insert` keeps the timing of 0.1.2.
-//!
-//! If 0.1.2 generated a cut-over with `--old-slot`, check that no extra role can access the new table.
-//!
-//! Hand-written triggers from before 0.1.2 keep working, but block a generated cut-over. Once nothing writes to the old
-//! tables, drop those tables and the schema `cutover` in one transaction. 0.1.0 has the function `TABLE_to_outbox`
-//! instead of that schema.
-//!
-//! ## Citus and Helm before 0.1.5
-//!
-//! Register the Citus coordinator before you migrate.
-//!
-//! If you render the chart as a dependency with `helm template` or Argo CD, set `fullnameOverride` to the Deployment's
-//! present name.
-//!
-//! ## Roles before 0.1.0
-//!
-//! For a schema such as `billing`, apply `migrate roles`, and move your logins from the `outbox_*` roles to
-//! `billing_*`. Then run:
-//!
-//! ```sql
-//! REVOKE ALL ON SCHEMA billing FROM outbox_producer, outbox_relay, outbox_operator, outbox_reader, outbox_migrator;
-//! REVOKE billing_migrator FROM outbox_migrator;
-//! ```
 
 pub(crate) mod block;
 mod error;

@@ -1,8 +1,5 @@
 //! Restores the migration records and the `config_in_force` row, which are missing after a schema-only dump or after a
 //! test cleanup tool has truncated all tables.
-//!
-//! A `--data-only` dump conflicts with rows that migrations create. After a `--schema-only` dump, run
-//! `outbox-relay migrate up` to restore the record of migrations.
 
 use std::collections::BTreeSet;
 

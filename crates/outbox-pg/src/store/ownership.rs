@@ -12,17 +12,6 @@
 //! Write-backs lock their buckets by token (`FOR SHARE`). Reads are not fenced. Neither is the deletion of an
 //! acknowledged event, which is correct under any owner. It matches both `id` and `event_id`, because a restore can
 //! reuse IDs.
-//!
-//! # If the database clock moves backwards
-//!
-//! Retries, scheduled events and takeovers are delayed by the step. Wait a minute for live relays to renew their
-//! leases, and run:
-//!
-//! ```sql
-//! UPDATE outbox.retries SET next_attempt_at = now()
-//!  WHERE next_attempt_at > now() + interval '5 minutes';                   -- retry_max
-//! DELETE FROM outbox.relays WHERE lease_end > now() + interval '1 minute'; -- longer than lease
-//! ```
 
 use std::sync::Arc;
 use std::time::Duration;

@@ -38,8 +38,6 @@ pub struct CaptureConfig {
     ///
     /// Revoking the function from `PUBLIC` needs a superuser, so managed servers may need
     /// [`public_messages`](Self::public_messages).
-    ///
-    /// To change the prefix, pause the producers, run `wal wait`, deploy the new prefix and run `wal accept`.
     pub message_prefix: Option<String>,
     /// Allows capturing messages even if every database user may call `pg_logical_emit_message`, and could therefore
     /// write events. Default `false`.

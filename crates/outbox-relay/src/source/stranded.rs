@@ -2,9 +2,6 @@
 //!
 //! A `[[consumer]]` that is renamed without `schema` starts a second local queue. It receives nothing while events wait
 //! in the former queue, so that none is overtaken. Its role must be able to read that schema.
-//!
-//! If the second queue is already in use, let it drain, stop the consumer and add `schema`. `inbox verify` then reports
-//! the second queue's events as missing; do not replay them.
 
 use std::time::Duration;
 

@@ -29,17 +29,15 @@
 //! | Later makes it pending again | Sent again | An upsert inserts, and is sent | Not sent |
 //! | Later changes anything else | Not sent | The row is gone | Not sent |
 //!
-//! - A move to another partition counts as an insert. Within the inserting transaction, it puts the row after that
-//!   transaction's later rows.
+//! - A row that is sent again keeps its event ID.
+//! - A move to another partition counts as an insert, so it can repeat the event. Within the inserting transaction, it
+//!   puts the row after that transaction's later rows.
 //! - With `--published`, a row that is inserted as already published is sent too.
 //! - A row that was unpublished at the cut-over stays with the old relay, whatever updates it.
 //! - A transaction can forward its rows so far with `SET CONSTRAINTS outbox_forward IMMEDIATE`. It must do so before it
 //!   writes to the outbox directly, or else its commit fails.
 //!
 //! Without that statement, altering the table after an insert also fails, with "pending trigger events".
-//!
-//! The update that makes a row pending again sends it with the same event ID. A move to another partition can repeat or
-//! reorder the event.
 
 mod encode;
 mod marks;
@@ -123,18 +121,7 @@ const CLEANUP: &str = include_str!("sql/steps/cleanup.sql");
 /// - An enum loses the published value.
 /// - A new constraint rejects the mark.
 ///
-/// To rename or drop such a column, replace the cut-over:
-///
-/// 1. Make the change in a copy of the database.
-/// 2. Generate `cutover.sql` against the copy, with your saved `--mapping`. Keep the other mapping keys and options as
-///    they were.
-/// 3. Run the command below on the real table, with your `ALTER TABLE` as another `--command` just before `--file`. The
-///    script's `CREATE SCHEMA` names the schema to drop.
-///
-/// ```sh
-/// psql --set=ON_ERROR_STOP=1 --command="BEGIN; SET LOCAL lock_timeout = '500ms'; LOCK outbox_events" \
-///   --command='DROP SCHEMA cutover_outbox_events CASCADE' --file=cutover.sql
-/// ```
+/// `docs/guides/migrating.md` has the steps to rename or drop such a column.
 #[derive(Debug, Clone, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct Cutover {
