@@ -1,5 +1,5 @@
 //! Autovacuum reclaims the space of deleted events, so the `events` table stays small under constant load.
-//! `docs/performance.md` has the command that prints its size.
+//! With `--full --no-capture`, the test prints its size.
 
 use std::time::Duration;
 

@@ -321,7 +321,7 @@ async fn measure(reader: &mut Reader, server: &Postgres, state: &str, length: Du
     println!("{state}: {rate:.0} events/s, a read takes {p50:.1?} (p50), {p99:.1?} (p99); {dead} dead rows");
 }
 
-/// Prints read latency. `docs/performance.md` has the command.
+/// Prints read latency, when run with `--full --no-capture`.
 #[tokio::test]
 #[ignore = "runs with --full"]
 async fn measure_read_latency_under_old_snapshot() {
