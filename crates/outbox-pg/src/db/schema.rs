@@ -300,7 +300,7 @@ mod tests {
         let mut seen = 0;
         for path in sql_files("src") {
             let text = std::fs::read_to_string(&path).unwrap();
-            let lines: Vec<&str> = text.lines().map(|line| line.split("--").next().unwrap_or(line)).collect();
+            let lines: Vec<&str> = text.lines().map(|line| line.split("-- ").next().unwrap_or(line)).collect();
             let code = lines.join("\n");
             for (at, _) in code.match_indices(PLACEHOLDER) {
                 let (before, after) = (&code[..at], &code[at + PLACEHOLDER.len()..]);
