@@ -139,9 +139,9 @@ codes! {
     NoRoute = "no_route", Warning, "Unrouted events",
         "`outbox-relay routes list` shows their types. Add a route for them and restart the relays, or discard them.";
     Standby = "standby", Warning, "A relay is on standby",
-        "A route with `stdout:` or `memory:` replaces another destination only if it has a `destination_id`. For any \
-         other intended change, finish the deploy; the relay starts once the others have stopped. Otherwise stop the \
-         wrong relay. If replicas reach one destination at different addresses, give them the same `destination_id`.";
+        "If the change is intended, finish the deploy; the relay starts once the others have stopped. Otherwise stop \
+         the wrong relay. If replicas reach one destination at different addresses, give them the same \
+         `destination_id`. A route with `stdout:` or `memory:` replaces another destination only if it has one.";
     CleanupFailing = "cleanup_failing", Warning, "Source clean-up is failing",
         "Fix the cause. Capture continues, and the source table grows meanwhile.";
     Retrying = "retrying", Warning, "Retrying events",
