@@ -269,7 +269,7 @@ impl Dispatch<'_> {
     fn paused_topic_count(&self) -> usize {
         let Sender { destination, topics, calls, .. } = &self.sender;
         let is_throttled = destination.outage_error().is_some_and(|error| error.kind() == ErrorKind::Throttled);
-        if is_throttled && !calls.is_destination_a_broker() { 0 } else { topics.reported_count() }
+        if is_throttled && calls.are_requests() { 0 } else { topics.reported_count() }
     }
 
     /// Stops reporting the destination's outage if no event is left whose acknowledgement could end it soon. Blocked

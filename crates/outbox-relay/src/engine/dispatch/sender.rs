@@ -106,8 +106,7 @@ impl<'a> Sender<'a> {
         let topic = self.topics.find_paused(&hints::topic_if_valid(self.publisher, event)?)?;
 
         // Retries have their own limit. One that is a request of its own would only keep others from their turn here.
-        let is_exempt =
-            event.is_waiting() && !self.calls.is_destination_a_broker() && !self.topics.is_delayed(&topic, now);
+        let is_exempt = event.is_waiting() && self.calls.are_requests() && !self.topics.is_delayed(&topic, now);
         (!is_exempt).then_some(topic)
     }
 

@@ -86,8 +86,9 @@ impl Calls {
         }
     }
 
-    pub(crate) fn is_destination_a_broker(&self) -> bool {
-        self.max_requests.is_none()
+    /// Whether each call is one request.
+    pub(crate) fn are_requests(&self) -> bool {
+        self.max_requests.is_some()
     }
 
     /// Whether the calls go to a broker, in batches of any size, and not to the user's own code.

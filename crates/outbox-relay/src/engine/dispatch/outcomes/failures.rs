@@ -51,7 +51,7 @@ impl Suspect {
                 Self::EventOrTopic
             }
             ErrorKind::Failed => Self::Event(Verdict::Failed),
-            ErrorKind::Throttled if !sender.calls.is_destination_a_broker() => Self::Topic,
+            ErrorKind::Throttled if sender.calls.are_requests() => Self::Topic,
             ErrorKind::Misconfigured | ErrorKind::Throttled | ErrorKind::Unconfirmed if names_topic => Self::Topic,
             ErrorKind::Unavailable if names_topic && sender.capabilities.calls.has_handlers() => Self::Topic,
             _ => Self::Destination,
@@ -176,7 +176,7 @@ impl BatchFailures {
     fn on_topic_failure(&mut self, cx: &mut Context<'_>, sender: &mut Sender<'_>, mut failed: Failed) {
         let event = &failed.in_flight.event;
 
-        let has_requests = !sender.calls.is_destination_a_broker();
+        let has_requests = sender.calls.are_requests();
 
         // A broker's topic comes and goes as a whole, and so does a URL on which a batch times out.
         let may_be_selective = self.is_single && has_requests && failed.error.kind() != ErrorKind::Unconfirmed;
